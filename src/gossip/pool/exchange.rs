@@ -11,10 +11,9 @@ use super::config::is_allowed;
 use super::presence::{absent, candidates, tags_of};
 use super::shared::{Command, Shared};
 use crate::gossip::actions::Request;
-use crate::gossip::swim::{Name, STREAM_PING_SINCE};
+use crate::gossip::swim::Name;
 use crate::gossip::transport::{Content, DialError, StreamError, dial};
 use crate::gossip::wire::{Ping, PushPull, StreamMessage};
-use crate::types::Member;
 
 /// Letters of the other side's complaint that are passed on.
 const REMOTE_ERROR_LETTERS_MAX: usize = 256;
@@ -111,7 +110,7 @@ pub(super) fn carry_out(shared: &Arc<Shared>, request: Request) {
                 let told = match ping(&of_task, to, &node, sequence, limit).await {
                     Pinged::Answered => Some(Command::StreamAck { sequence }),
                     Pinged::Refused => Some(Command::StreamRefused { sequence }),
-                    Pinged::Late | Pinged::Nothing => None,
+                    Pinged::Nothing => None,
                 };
                 if let Some(command) = told {
                     of_task.tell(command).await;
@@ -133,39 +132,8 @@ pub(super) enum Pinged {
     Answered,
     /// Its host says that nobody listens there.
     Refused,
-    /// Nothing came in time.
-    Late,
-    /// Something else came.
+    /// No ack came in time.
     Nothing,
-}
-
-/// Whether a member is there.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reached {
-    /// It has answered.
-    Answered,
-    /// Its host says that nobody listens there.
-    Refused,
-    /// Nobody has answered.
-    Silent,
-    /// That says nothing of it: it is too old for that or has no time, somebody else is there, or there
-    /// is no way to it.
-    Unknown,
-}
-
-/// Looks whether `member` is there.
-pub(super) async fn reach(shared: &Shared, member: &Member, limit: Duration) -> Reached {
-    let to = SocketAddr::new(member.address, member.port);
-    let [_, version_max, ..] = member.versions;
-    if version_max < STREAM_PING_SINCE || !is_allowed(&shared.allowed, to.ip()) {
-        return Reached::Unknown;
-    }
-    match ping(shared, to, &Name::from(&*member.name), 0, limit).await {
-        Pinged::Answered => Reached::Answered,
-        Pinged::Refused => Reached::Refused,
-        Pinged::Late => Reached::Silent,
-        Pinged::Nothing => Reached::Unknown,
-    }
 }
 
 /// Pings `node` over a stream, all within `limit`.
@@ -191,7 +159,6 @@ pub(super) async fn ping(
     });
     match answer.await {
         Ok(Err(DialError::Refused { .. })) => Pinged::Refused,
-        Ok(Err(DialError::TimedOut { .. })) | Err(_) => Pinged::Late,
         Ok(Ok(Ok(answer))) => match StreamMessage::decode(&answer) {
             Ok(StreamMessage::Ack(ack)) if ack.sequence == sequence => Pinged::Answered,
             _ => Pinged::Nothing,

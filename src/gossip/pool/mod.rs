@@ -16,7 +16,6 @@ mod counts;
 mod driver;
 mod exchange;
 mod gate;
-mod inquiry;
 mod join;
 mod keys;
 mod limit;
@@ -30,7 +29,6 @@ use std::sync::Arc;
 use tokio::sync::{broadcast, oneshot, watch};
 
 pub use config::{Config, Scope};
-pub use exchange::Reached;
 pub use join::{JoinFailure, Joined, RetryError, Target, reasons, retry_join};
 pub use keys::KeyReport;
 
@@ -38,6 +36,7 @@ use super::admission::Admission;
 use super::coordinate::Coordinate;
 use super::serf::{self, KeyOperation, LamportTime, Query, Tags, UserEvent};
 use super::snapshot::Store;
+use super::swim::{Verdict, WitnessInput};
 use crate::metrics::Metrics;
 use crate::task::Tasks;
 use crate::types::Member;
@@ -237,27 +236,14 @@ impl Pool {
         self.shared.protocol().is_silent(self.shared.now())
     }
 
-    /// Members that somebody suspects, by name, from now on: they had no answer from them.
-    pub fn suspected(&self) -> broadcast::Receiver<Arc<str>> {
-        self.shared.suspected.subscribe()
+    /// Subscribes to this server's verdicts on who is reachable. A slow receiver misses the oldest.
+    pub fn verdicts(&self) -> broadcast::Receiver<Verdict> {
+        self.shared.verdicts.subscribe()
     }
 
-    /// Pings `member`, and has `others` ping it, which are addresses of members. How many of them say
-    /// that it does not answer; `None` if it has answered anybody. Takes up to a second.
-    ///
-    /// # Errors
-    /// The system has no socket.
-    pub async fn inquire(
-        &self,
-        member: &Member,
-        others: &[SocketAddr],
-    ) -> std::io::Result<Option<usize>> {
-        inquiry::inquire(&self.shared, member, others).await
-    }
-
-    /// Whether a member answers over a stream within `limit`.
-    pub async fn reach(&self, member: &Member, limit: std::time::Duration) -> Reached {
-        exchange::reach(&self.shared, member, limit).await
+    /// Gives this server work as a witness. Does nothing once the agent stops.
+    pub async fn witness(&self, input: WitnessInput) {
+        self.shared.tell(Command::Witness(input)).await;
     }
 
     /// Whether an agent at `ip` was refused the name of another one, which answers.

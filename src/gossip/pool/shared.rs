@@ -19,9 +19,8 @@ use crate::gossip::keyring::Keyring;
 use crate::gossip::serf::{
     KeyAnswer, LamportTime, Query, QueryId, Serf, SerfError, Tags, UserEvent,
 };
-use crate::gossip::swim::Name;
+use crate::gossip::swim::{Name, Verdict, WitnessInput};
 use crate::gossip::transport::{Content, Streams};
-use crate::gossip::wire::Settings;
 use crate::task::Tasks;
 use crate::types::{Member, Network};
 
@@ -78,6 +77,8 @@ pub(super) enum Command {
         /// Of the ping.
         sequence: u32,
     },
+    /// As [`super::Pool::witness`].
+    Witness(WitnessInput),
     /// As [`super::Pool::set_tags`].
     SetTags {
         /// The new ones.
@@ -138,12 +139,7 @@ pub(super) struct Shared {
     pub(super) members: ArcSwap<Arc<[Member]>>,
     pub(super) changed: watch::Sender<u64>,
     pub(super) events: broadcast::Sender<UserEvent>,
-    /// Names of members that come under suspicion.
-    pub(super) suspected: broadcast::Sender<Name>,
-    /// How packets are wrapped.
-    pub(super) wire: Settings,
-    /// How long a member may take to answer a ping.
-    pub(super) probe_timeout: Duration,
+    pub(super) verdicts: broadcast::Sender<Verdict>,
     pub(super) streams: Streams,
     pub(super) keyring: Arc<ArcSwapOption<Keyring>>,
     /// Calls of `join` that run at a time; others wait for their turn.

@@ -368,9 +368,7 @@ impl Delegate for Layer {
             Event::Joined(node) => self.joined(now, node, actions),
             Event::Left(node) => self.died(now, node, actions),
             Event::Updated(node) => self.updated(node, actions),
-            Event::Suspected(node) => {
-                actions.notices.push(Notice::Suspected(node.name.clone()));
-            }
+            Event::Verdict(verdict) => actions.notices.push(Notice::Verdict(verdict.clone())),
             Event::Conflict { known, other } => {
                 let notice = self.conflict(now, known, other);
                 actions.notices.extend(notice);

@@ -133,6 +133,7 @@ impl Serf {
                 self.below(now, swim::Input::Tick, actions)?;
                 self.layer.tick(now, actions);
             }
+            Input::Witness(input) => self.below(now, swim::Input::Witness(input), actions)?,
             Input::SetTags(tags) => self.set_tags(now, &tags, actions)?,
             Input::Fire {
                 name,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::gossip::swim::{InputError, Name};
+use crate::gossip::swim::{InputError, Name, Verdict, WitnessInput};
 use crate::gossip::wire::{Message, PushPull};
 use crate::types::Member;
 
@@ -82,8 +82,8 @@ pub struct KeyAnswer {
 pub enum Notice {
     /// A member changed; what it is now, or was if it is forgotten.
     Member(Change, Member),
-    /// Somebody had no answer from a member.
-    Suspected(Name),
+    /// This node, a witness, has found out whether a member is reachable.
+    Verdict(Verdict),
     /// Somebody told all something.
     Event(UserEvent),
     /// Somebody asks for something to be done with the keyring: answer with
@@ -196,6 +196,8 @@ pub enum Input<'a> {
     },
     /// [`Serf::deadline`](super::Serf::deadline) has come.
     Tick,
+    /// Work for a witness, or who the witnesses are.
+    Witness(WitnessInput),
     /// This node has other tags from now on.
     SetTags(Tags),
     /// Tell all members something.

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::{Node, Room, State};
+use super::{Node, Room, State, Verdict};
 use crate::gossip::actions::{Actions, Time};
 use crate::gossip::admission::Refusal;
 
@@ -13,8 +13,8 @@ use crate::gossip::admission::Refusal;
 pub enum Event<'a> {
     /// A node came alive that was unknown, dead or gone.
     Joined(&'a Node),
-    /// Somebody had no answer from a node that was alive.
-    Suspected(&'a Node),
+    /// This node, a witness, has found out whether another is reachable.
+    Verdict(&'a Verdict),
     /// A node died or left.
     Left(&'a Node),
     /// A node that is alive says something else of itself.

@@ -6,7 +6,7 @@
 //!
 //! `rumours` is the state machine of what nodes say of each other, `merge` of what they exchange
 //! over streams; `probe` finds out who answers; `claims` decides between two that have one name;
-//! `gossip` fills packets. They share `members`, the
+//! `witness` tells early who is unreachable; `gossip` fills packets. They share `members`, the
 //! table of nodes, and `broadcast`, the queue of what is to be told.
 //!
 //! **Invariant**: same seed and same inputs give the same actions; no order of a hash table and no
@@ -25,6 +25,7 @@ mod rumours;
 mod suspicion;
 #[cfg(test)]
 mod tests;
+mod witness;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -38,6 +39,7 @@ pub use config::Config;
 pub use delegate::{Delegate, Event};
 pub use room::Room;
 pub use suspicion::Bounds;
+pub use witness::{Verdict, WitnessInput};
 
 use super::actions::{Actions, Time};
 use super::admission::Refusal;
@@ -46,7 +48,7 @@ use claims::Claims;
 use delegate::Turn;
 use members::{Members, Slot};
 use probe::Probes;
-pub(in crate::gossip) use probe::STREAM_PING_SINCE;
+use witness::Witnessing;
 
 /// A node's name in the pool, 1 to 255 octets.
 pub type Name = Arc<str>;
@@ -122,6 +124,8 @@ pub enum Input<'a> {
         /// Its name.
         node: &'a str,
     },
+    /// Work for a witness, or who the witnesses are.
+    Witness(WitnessInput),
     /// This node goes: it says so, and refutes nothing any more.
     Leave,
 }
@@ -191,6 +195,7 @@ pub struct Swim {
     queue: Broadcasts,
     probes: Probes,
     claims: Claims,
+    witnessing: Witnessing,
     /// Whether the others say that another node has this one's name.
     displaced: bool,
     schedule: Schedule,
@@ -223,6 +228,7 @@ impl Swim {
             queue: Broadcasts::new(),
             probes: Probes::new(first_probe, random.random()),
             claims: Claims::default(),
+            witnessing: Witnessing::default(),
             displaced: false,
             schedule,
             random,
@@ -267,6 +273,7 @@ impl Swim {
             Input::Tick => self.tick(&mut turn),
             Input::Update { meta } => return self.update(meta),
             Input::Doubt { node } => self.doubt(&mut turn, node),
+            Input::Witness(input) => self.witness_input(now, input),
             Input::Leave => self.leave(&mut turn),
         }
         Ok(())
@@ -283,6 +290,9 @@ impl Swim {
         }
         if let Some(silent) = self.claims.deadline() {
             deadline = deadline.min(silent);
+        }
+        if let Some(beat) = self.witnessing.deadline() {
+            deadline = deadline.min(beat);
         }
         deadline
     }
@@ -364,7 +374,10 @@ impl Swim {
             Message::Ping(ping) => self.pinged(turn, from, ping),
             Message::IndirectPing(ask) => self.asked(turn, from, ask),
             Message::Ack(ack) => self.acked(turn, ack),
-            Message::Nack { sequence } => self.probes.nacked(*sequence),
+            Message::Nack { sequence } => {
+                self.probes.nacked(*sequence);
+                self.witnessing.nacked(*sequence);
+            }
             Message::Suspect(accusation) => self.suspect(turn, accusation),
             Message::Alive(alive) => self.alive(turn, alive),
             Message::Dead(accusation) => self.dead(turn, accusation),
@@ -382,6 +395,7 @@ impl Swim {
         }
         self.probe_tick(turn);
         self.claim_tick(turn);
+        self.witness_tick(turn);
         while let Some((end, slot)) = self.members.next_suspicion() {
             if end > turn.now {
                 break;

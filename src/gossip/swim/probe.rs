@@ -22,7 +22,7 @@ const STREAMS_TOLD: u8 = 3;
 
 /// Versions of the protocol from which on a node answers pings over streams, and says that an
 /// indirect ping has failed.
-pub(in crate::gossip) const STREAM_PING_SINCE: u8 = 3;
+pub(super) const STREAM_PING_SINCE: u8 = 3;
 const NACK_SINCE: u8 = 4;
 
 /// The node that is being probed.
@@ -235,13 +235,14 @@ impl Swim {
         }
         let own = self.own().clone();
         self.choose_alive(turn.now, self.config.indirect_checks, Some(slot));
+        let chosen = &self.buffers.chosen;
+        let peers = chosen.iter().filter_map(|&slot| self.members.get(slot));
+        let peers = peers.map(|peer| (peer.node.address, greatest_version(peer) >= NACK_SINCE));
+        // A witness is not asked for a nack: a busy server must not make all nodes think they are unwell.
+        let witness = self.witness_to_tell(slot, chosen).map(|it| (it, false));
+        let peers: Vec<_> = peers.chain(witness).collect();
         let mut expected = 0;
-        for place in 0..self.buffers.chosen.len() {
-            let chosen = self.buffers.chosen.get(place);
-            let Some(peer) = chosen.and_then(|&slot| self.members.get(slot)) else {
-                continue;
-            };
-            let (address, nack) = (peer.node.address, greatest_version(peer) >= NACK_SINCE);
+        for (address, nack) in peers {
             expected += u32::from(nack);
             let ask = Message::IndirectPing(IndirectPing {
                 sequence,
@@ -253,15 +254,10 @@ impl Swim {
                     node: &own.name,
                 }),
             });
-            self.send(
-                turn,
-                Receiver {
-                    address,
-                    member: true,
-                },
-                &ask,
-            );
+            let member = true;
+            self.send(turn, Receiver { address, member }, &ask);
         }
+        self.inquire(turn.now, &name);
         if let Some(probe) = &mut self.probes.running {
             probe.nacks_expected = expected;
         }
@@ -319,6 +315,7 @@ impl Swim {
             self.send(turn, answer_to, &Message::Ack(Ack { sequence, payload }));
         } else {
             self.known_answered(turn, ack.sequence);
+            self.witnessing.acked(turn, ack.sequence);
         }
     }
 
@@ -340,6 +337,7 @@ impl Swim {
             self.probes.streamed = Some((probe.name, sequence));
         } else {
             self.known_answered(turn, sequence);
+            self.witnessing.acked(turn, sequence);
         }
     }
 
@@ -367,6 +365,7 @@ impl Swim {
             self.suspect_probed(turn, &probe.name);
         } else {
             self.known_refused(turn, sequence);
+            self.witnessing.refused(turn, sequence);
         }
     }
 
@@ -396,10 +395,11 @@ impl Swim {
         if self.probes.asked.len() >= ASKED_MAX {
             self.probes.asked.pop_front();
         }
+        let answer_to = self.answer_to(from, ask.source);
         self.probes.asked.push_back(Asked {
             sequence,
             theirs: ask.sequence,
-            answer_to: self.answer_to(from, ask.source),
+            answer_to,
             nack: ask.nack,
             answered: false,
             expires: turn.now + self.config.probe_timeout,
@@ -413,8 +413,12 @@ impl Swim {
                 node: &own.name,
             }),
         });
-        let member = self.is_at(ask.node, address);
+        // Only a probe names its source. A witness asks many times: no broadcasts are spent on that.
+        let member = answer_to.member && self.is_at(ask.node, address);
         self.send(turn, Receiver { address, member }, &ping);
+        if member {
+            self.inquire(turn.now, ask.node);
+        }
     }
 
     /// Where an answer goes: to the address that the asker names, if that is a member's, else to

@@ -181,9 +181,7 @@ impl Swim {
         let from = self.name_of(accusation.from);
         let suspicion = Suspicion::new(turn.now, from, bounds);
         self.members.suspect(slot, suspicion, turn.now);
-        if let Some(record) = self.members.get(slot) {
-            turn.event(Event::Suspected(&record.node));
-        }
+        self.inquire(turn.now, accusation.node);
         self.reconsider(turn, slot);
     }
 

@@ -5,6 +5,7 @@ mod merging;
 mod order;
 mod probing;
 mod rumours;
+mod witness;
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -45,8 +46,8 @@ impl Delegate for Above {
 
     fn event(&mut self, _now: Time, event: Event<'_>, _actions: &mut Actions) {
         self.events.push(match event {
-            // What others see of it are its messages.
-            Event::Suspected(_) => return,
+            Event::Verdict(it) if it.reachable => format!("reachable {}", it.node),
+            Event::Verdict(it) => format!("unreachable {}", it.node),
             Event::Joined(node) => format!("joined {}", node.name),
             Event::Left(node) => format!("left {}", node.name),
             Event::Updated(node) => format!("updated {}", node.name),

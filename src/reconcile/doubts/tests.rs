@@ -1,57 +1,60 @@
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::sync::watch;
+use tokio::time::Instant;
 
+use super::damping::MEMORY;
 use super::*;
 use crate::catalog::{self, Registration};
 use crate::metrics::Metrics;
 use crate::raft;
 use crate::reconcile::fixture::{server, with};
-use crate::types::{Address, Meta, Node};
+use crate::types::{Address, Member, Meta, Node};
 
 fn name(text: &str) -> NodeName {
     text.parse().unwrap()
 }
 
-/// Has `history` see a doubt that begins at `at` and ends right after.
-fn doubt(history: &mut History, node: &NodeName, at: Instant) {
-    history.note(std::iter::once(node), at);
-    history.note(std::iter::empty(), at);
+/// Has `damping` see a doubt that begins at `at` and ends right after.
+fn doubt(damping: &mut Damping, node: &NodeName, at: Instant) {
+    damping.note(std::iter::once(node), at);
+    damping.note(std::iter::empty(), at);
 }
 
 #[test]
 fn who_is_doubted_often_comes_back_later_each_time() {
-    let (node, mut history, begin) = (name("n1"), History::default(), clock::now());
+    let (node, mut damping, begin) = (name("n1"), Damping::default(), clock::now());
     let second = Duration::from_secs(1);
-    assert!(history.may_return(&node, begin));
+    assert!(damping.may_return(&node, begin));
     for turn in 0..2 {
         let at = begin + second * turn;
-        doubt(&mut history, &node, at);
-        assert!(history.may_return(&node, at), "{turn}");
+        doubt(&mut damping, &node, at);
+        assert!(damping.may_return(&node, at), "{turn}");
     }
     let mut at = begin + second * 2;
-    for wait in [1, 2, 4, 8, 16] {
-        doubt(&mut history, &node, at);
+    for wait in [1, 2, 4, 8, 16, 30, 30, 30, 30] {
+        doubt(&mut damping, &node, at);
         let back = at + second * wait;
-        assert!(!history.may_return(&node, back - second / 10), "{wait}");
-        assert!(history.may_return(&node, back), "{wait}");
-        assert!(history.may_return(&name("n2"), at));
+        assert!(!damping.may_return(&node, back - second / 10), "{wait}");
+        assert!(damping.may_return(&node, back), "{wait}");
+        assert!(damping.may_return(&name("n2"), at));
         at = back;
     }
 }
 
 #[test]
 fn a_minute_without_a_doubt_is_a_new_beginning() {
-    let (node, mut history, begin) = (name("n1"), History::default(), clock::now());
+    let (node, mut damping, begin) = (name("n1"), Damping::default(), clock::now());
     for _ in 0..5 {
-        doubt(&mut history, &node, begin);
+        doubt(&mut damping, &node, begin);
     }
-    assert!(!history.may_return(&node, begin));
+    assert!(!damping.may_return(&node, begin));
     let later = begin + MEMORY + Duration::from_secs(1);
-    history.note(std::iter::empty(), later);
-    assert!(history.doubts.is_empty());
-    doubt(&mut history, &node, later);
-    assert!(history.may_return(&node, later));
+    damping.note(std::iter::empty(), later);
+    assert!(damping.flaps.is_empty());
+    doubt(&mut damping, &node, later);
+    assert!(damping.may_return(&node, later));
 }
 
 /// A pool whose members say what they are told to, and counts who looks for them.
@@ -61,6 +64,7 @@ struct Scripted {
     /// Members that answer.
     answers: Arc<AtomicBool>,
     looks: watch::Sender<u32>,
+    verdicts: broadcast::Sender<Verdict>,
 }
 
 impl Members for Scripted {
@@ -72,35 +76,22 @@ impl Members for Scripted {
     }
 }
 
-impl Seeker for Scripted {
-    fn seek<'a>(
-        &'a self,
-        _: &'a Member,
-        _: Duration,
-    ) -> Pin<Box<dyn Future<Output = Reached> + Send + 'a>> {
-        self.looks.send_modify(|looks| *looks += 1);
-        let answers = self.answers.load(Ordering::Relaxed);
-        Box::pin(async move {
-            if answers {
-                Reached::Answered
-            } else {
-                Reached::Silent
+impl Witness for Scripted {
+    async fn witness(&self, input: WitnessInput) {
+        let WitnessInput::Await(names) = input else {
+            return;
+        };
+        for node in names {
+            self.looks.send_modify(|looks| *looks += 1);
+            if self.answers.load(Ordering::Relaxed) {
+                let reachable = true;
+                self.verdicts.send(Verdict { node, reachable }).unwrap();
             }
-        })
+        }
     }
-    fn inquire<'a>(
-        &'a self,
-        _: &'a Member,
-        _: &'a [SocketAddr],
-    ) -> Pin<Box<dyn Future<Output = Option<usize>> + Send + 'a>> {
-        // No other server says anything.
-        Box::pin(async {
-            tokio::task::yield_now().await;
-            Some(0)
-        })
-    }
-    fn suspected(&self) -> broadcast::Receiver<Arc<str>> {
-        broadcast::channel(1).1
+
+    fn verdicts(&self) -> broadcast::Receiver<Verdict> {
+        self.verdicts.subscribe()
     }
 }
 
@@ -136,6 +127,7 @@ async fn a_doubt_ends_with_an_answer_and_not_because_nobody_says_anything() {
         members: [own, server(2, 0), server(3, 0)].map(kinds).into(),
         answers: Arc::default(),
         looks: watch::Sender::new(0),
+        verdicts: broadcast::Sender::new(8),
     };
     let config = Config {
         node: node("s1"),

@@ -49,6 +49,9 @@ impl Driver {
             Command::StreamRefused { sequence } => {
                 let _ = self.feed(protocol, Input::StreamRefused { sequence });
             }
+            Command::Witness(input) => {
+                let _ = self.feed(protocol, Input::Witness(input));
+            }
             Command::SetTags { tags, reply } => {
                 let set = self.feed(protocol, Input::SetTags(tags));
                 self.publish(protocol);

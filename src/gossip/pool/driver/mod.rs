@@ -19,7 +19,7 @@ use tokio::sync::{Semaphore, broadcast, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use super::backlog::Backlog;
-use super::config::{Config, is_allowed};
+use super::config::{Config, Scope, is_allowed};
 use super::counts::{Counts, Reason};
 use super::gate::Gate;
 use super::keys::{Asked, Keys};
@@ -31,10 +31,13 @@ use crate::gossip::actions::{Actions, Time};
 use crate::gossip::admission::Admission;
 use crate::gossip::serf::{Input, Outcome, QueryId, Remembered, Serf, SerfError};
 use crate::gossip::snapshot::{Snapshot, Store};
+use crate::gossip::swim::{Name, WitnessInput};
+use crate::gossip::tags::Server;
 use crate::gossip::transport::{Datagrams, Sockets, Streams, bind};
 use crate::gossip::wire::{Codec, Dropped};
 use crate::metrics::Metrics;
 use crate::task::Tasks;
+use crate::types::{Member, MemberStatus};
 
 /// Octets of the longest datagram there is.
 const DATAGRAM_OCTETS_MAX: usize = 64 * 1_024;
@@ -48,7 +51,7 @@ const MESSAGES_OF_A_TURN: usize = 128;
 /// Commands that may wait. Who has another waits to hand it over.
 const COMMANDS_MAX: usize = 256;
 
-/// User events, or suspects, that somebody who follows them may be behind.
+/// User events, or verdicts, that somebody who follows them may be behind.
 const EVENTS_MAX: usize = 1_024;
 
 /// Calls of `join` that run at a time.
@@ -139,9 +142,7 @@ impl Driver {
             members: ArcSwap::from_pointee(serf.members().into()),
             changed: watch::Sender::new(0),
             events: broadcast::Sender::new(EVENTS_MAX),
-            suspected: broadcast::Sender::new(EVENTS_MAX),
-            wire: config.wire.clone(),
-            probe_timeout: config.swim.probe_timeout,
+            verdicts: broadcast::Sender::new(EVENTS_MAX),
             streams: Streams::new(config.wire, Arc::clone(&keyring)),
             keyring,
             joins: Semaphore::new(JOINS_MAX),
@@ -380,15 +381,27 @@ impl Driver {
 
     /// Publishes the members as they are now. Where there are many, others wait longer until they
     /// are published: each time costs as much as there are members.
-    fn publish(&mut self, protocol: &Serf) {
+    fn publish(&mut self, protocol: &mut Serf) {
         let members: Arc<[_]> = protocol.members().into();
         let pause = PUBLISH_PAUSE.saturating_mul(u32::try_from(members.len()).unwrap_or(u32::MAX));
         self.publish_due = self.shared.now() + pause;
         self.published = protocol.members_version();
+        if self.shared.scope == Scope::Lan {
+            let input = Input::Witness(WitnessInput::Witnesses(witnesses(&members)));
+            // Only exchanges are refused.
+            let _ = self.feed(protocol, input);
+        }
         self.shared.counts.members(&members);
         self.shared.members.store(Arc::new(members));
         self.shared.changed.send_modify(|count| *count += 1);
     }
+}
+
+/// Names the witnesses of a LAN pool: its living herald servers.
+fn witnesses(members: &[Member]) -> Vec<Name> {
+    let servers = members.iter().filter_map(Server::of);
+    let living = servers.filter(|it| it.is_herald() && it.status == MemberStatus::Alive);
+    living.map(|server| server.name.into()).collect()
 }
 
 /// The protocol of a pool that listens on `bound`.

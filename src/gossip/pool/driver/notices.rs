@@ -13,7 +13,7 @@ impl Driver {
             Notice::Member(change, member) => tell_of_member(pool, change, &member),
             // Nobody may be listening.
             Notice::Event(event) => drop(self.shared.events.send(event)),
-            Notice::Suspected(name) => drop(self.shared.suspected.send(name)),
+            Notice::Verdict(verdict) => drop(self.shared.verdicts.send(verdict)),
             Notice::Keys {
                 by,
                 query,
