@@ -45,6 +45,8 @@ const STREAMS_MAX: usize = 65_536;
 const STREAMS_OF_SOURCE_MAX: usize = 16_384;
 /// Octets of all streams of a session that nobody has read.
 const UNREAD_OCTETS_MAX: usize = 2 << 20;
+/// Silence after which an agent is pinged. Agents ping after 30 s, so only one side does.
+const PING_INTERVAL: Duration = Duration::from_secs(35);
 
 /// Ends of connections that whoever follows them may be behind.
 const ENDED_MAX: usize = 1_024;
@@ -173,6 +175,7 @@ fn server(
             streams_max: config.streams_max,
             unread_octets_max: UNREAD_OCTETS_MAX,
             overflows: counts.streams_overflowed.clone(),
+            ping_interval: PING_INTERVAL,
             ..yamux::Settings::default()
         },
         calls: Calls {

@@ -12,7 +12,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use rand::RngExt;
-use rand::seq::SliceRandom;
 use tokio::time::Instant;
 
 use super::{CallError, Pool};
@@ -28,38 +27,49 @@ const PAUSE_MAX: Duration = Duration::from_micros(437_500);
 const LAST_ATTEMPT: Duration = Duration::from_millis(500);
 /// What a server says that knows no leader.
 const NO_LEADER: &str = "No cluster leader";
-/// Least time between two new orders; the longest is half as much more.
-const SHUFFLE_INTERVAL: Duration = Duration::from_secs(120);
+/// Least time between two returns to the preferred order; the longest is half as much more.
+const RESTORE_INTERVAL: Duration = Duration::from_secs(120);
 /// Longest wait for a sign of life.
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Servers in the order in which they are to be called: the first one is, until a call fails.
 #[derive(Debug, Default)]
 pub struct Rotation {
-    servers: Mutex<Vec<SocketAddr>>,
+    servers: Mutex<Order>,
+}
+
+/// The same servers in two orders.
+#[derive(Debug, Default)]
+struct Order {
+    current: Vec<SocketAddr>,
+    /// The order without failures. It is random, which spreads the agents, and stays, so that an agent
+    /// needs only one session.
+    preferred: Vec<SocketAddr>,
 }
 
 impl Rotation {
     /// Takes the list that gossip gives: new ones enter at a random place, those not in it go.
     pub fn set(&self, servers: &[SocketAddr]) {
-        let mut known = self.lock();
-        known.retain(|server| servers.contains(server));
+        let Order { current, preferred } = &mut *self.lock();
+        current.retain(|server| servers.contains(server));
+        preferred.retain(|server| servers.contains(server));
         for server in servers {
-            if !known.contains(server) {
-                let place = rand::rng().random_range(0..=known.len());
-                known.insert(place, *server);
+            if !preferred.contains(server) {
+                let place = rand::rng().random_range(0..=preferred.len());
+                current.insert(place, *server);
+                preferred.insert(place, *server);
             }
         }
     }
 
     /// The one to call.
     pub fn first(&self) -> Option<SocketAddr> {
-        self.lock().first().copied()
+        self.lock().current.first().copied()
     }
 
     /// Number of servers.
     pub fn len(&self) -> usize {
-        self.lock().len()
+        self.lock().current.len()
     }
 
     /// Whether there are none.
@@ -69,19 +79,22 @@ impl Rotation {
 
     /// A call failed: that server, if it is still the first, goes to the end.
     pub fn failed(&self, server: SocketAddr) {
-        let mut known = self.lock();
+        let known = &mut self.lock().current;
         if known.first() == Some(&server) {
             known.rotate_left(1);
         }
     }
 
-    /// A new random order, so that agents spread over servers.
-    pub fn shuffle(&self) {
-        self.lock().shuffle(&mut rand::rng());
+    /// Returns to the preferred order. Whether another server is the first now.
+    pub fn restore(&self) -> bool {
+        let mut order = self.lock();
+        let has_moved = order.current.first() != order.preferred.first();
+        order.current = order.preferred.clone();
+        has_moved
     }
 
     /// A panic elsewhere does not make the list useless.
-    fn lock(&self) -> MutexGuard<'_, Vec<SocketAddr>> {
+    fn lock(&self) -> MutexGuard<'_, Order> {
         self.servers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -110,15 +123,17 @@ impl Caller {
         Self { pool, rotation }
     }
 
-    /// Orders the servers anew every two to three minutes, and moves on from a first one that
-    /// shows no sign of life then.
+    /// Returns to the preferred order every two to three minutes, and moves on again if that server
+    /// answers no ping.
     pub fn keep_spread(&self, tasks: &Tasks) {
         let caller = self.clone();
         tasks.spawn(async move {
             loop {
-                let stagger = SHUFFLE_INTERVAL.mul_f64(rand::rng().random::<f64>() / 2.0);
-                tokio::time::sleep(SHUFFLE_INTERVAL + stagger).await;
-                caller.rotation.shuffle();
+                let stagger = RESTORE_INTERVAL.mul_f64(rand::rng().random::<f64>() / 2.0);
+                tokio::time::sleep(RESTORE_INTERVAL + stagger).await;
+                if !caller.rotation.restore() {
+                    continue;
+                }
                 for _ in 0..caller.rotation.len() {
                     if caller.ping().await {
                         break;

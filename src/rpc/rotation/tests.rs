@@ -20,7 +20,7 @@ fn rotation(servers: &[SocketAddr]) -> Rotation {
 }
 
 fn order(rotation: &Rotation) -> Vec<SocketAddr> {
-    rotation.lock().clone()
+    rotation.lock().current.clone()
 }
 
 /// A caller with what is needed to watch it.
@@ -36,7 +36,10 @@ impl Watched {
         let pool = Pool::new(PoolConfig::default(), &metrics, &tasks);
         let rotation = Arc::new(rotation(servers));
         // Servers are called in the order of the test.
-        *rotation.lock() = servers.to_vec();
+        *rotation.lock() = Order {
+            current: servers.to_vec(),
+            preferred: servers.to_vec(),
+        };
         Self {
             caller: Caller::new(pool, rotation),
             metrics,
@@ -101,18 +104,15 @@ fn only_the_first_server_moves_to_the_end() {
 }
 
 #[test]
-fn a_new_order_has_the_same_servers() {
+fn the_order_before_failures_is_restored() {
     let rotation = rotation(&addresses([1, 2, 3, 4, 5, 6, 7, 8]));
     let before = order(&rotation);
-    let mut has_changed = false;
-    for _ in 0..20 {
-        rotation.shuffle();
-        let mut after = order(&rotation);
-        has_changed |= after != before;
-        after.sort_unstable();
-        assert_eq!(after, addresses([1, 2, 3, 4, 5, 6, 7, 8]));
-    }
-    assert!(has_changed);
+    assert!(!rotation.restore());
+    rotation.failed(before[0]);
+    rotation.failed(before[1]);
+    rotation.set(&before[..7]);
+    assert!(rotation.restore());
+    assert_eq!(order(&rotation), before[..7]);
 }
 
 #[test]
@@ -230,9 +230,11 @@ async fn what_may_have_been_carried_out_is_not_repeated() {
 }
 
 #[tokio::test]
-async fn the_first_server_is_asked_for_a_sign_of_life_every_two_to_three_minutes() {
+async fn the_preferred_server_is_tried_again_after_two_to_three_minutes() {
     let server = TestServer::start().await;
-    let watched = Watched::new(&[server.address, nobody().await]);
+    let preferred = nobody().await;
+    let watched = Watched::new(&[preferred, server.address]);
+    watched.caller.rotation.failed(preferred);
     watched.caller.keep_spread(&watched.tasks);
     // The task has begun to wait once it has run.
     tokio::task::yield_now().await;
@@ -249,7 +251,7 @@ async fn the_first_server_is_asked_for_a_sign_of_life_every_two_to_three_minutes
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(62)).await;
     tokio::time::resume();
-    // Whichever is first then: the other one does not answer, which makes this one the first.
+    // The preferred one does not answer, which makes this one the first again.
     server.sees(|seen| seen.count("Status.Ping") == 1).await;
     assert_eq!(watched.order()[0], server.address);
 }

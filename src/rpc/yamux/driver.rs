@@ -208,6 +208,7 @@ where
         if octets.filled().is_empty() {
             return Err(SessionEnd::Closed);
         }
+        self.timers.heard();
         let fed = self.shared.with(|state| {
             state.driver_awake();
             state.hear();

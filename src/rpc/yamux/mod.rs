@@ -52,7 +52,7 @@ pub struct Settings {
     pub unread_octets_max: usize,
     /// Counts the streams that were reset for that.
     pub overflows: Counter,
-    /// Pause between two pings. Default 30 s.
+    /// Silence of the peer after which it is pinged. Default 30 s.
     pub ping_interval: Duration,
     /// Longest wait for the answer to a ping, or for any other sign of life, and for the peer to
     /// take octets; the session ends then. Default 10 s.

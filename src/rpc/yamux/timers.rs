@@ -60,6 +60,13 @@ impl Timers {
         self.write = None;
     }
 
+    /// Notes octets of the peer. They answer a ping that is under way, or put the next one off.
+    pub(super) fn heard(&mut self) {
+        if self.answer.take().is_none() {
+            self.ask = after(clock::now(), self.settings.ping_interval);
+        }
+    }
+
     /// Waits for the next thing due. `owes_answer` tells whether a question is still unanswered.
     pub(super) fn poll(
         &mut self,

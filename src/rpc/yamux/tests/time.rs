@@ -117,3 +117,14 @@ async fn a_peer_that_is_heard_need_not_answer_pings() {
     }
     assert!(session.end.try_recv().is_err());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_peer_that_pings_is_not_pinged() {
+    let mut session = Accepting::start(settings());
+    for token in 0..10 {
+        tokio::time::sleep(Duration::from_secs(25)).await;
+        session.peer.send(&header(PING, SYN, 0, token)).await;
+        let frames = session.peer.frames().await;
+        assert_eq!(frames, [Frame::bare(PING, ACK, 0, token)]);
+    }
+}
