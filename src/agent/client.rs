@@ -10,7 +10,7 @@ use crate::directory::{Directory, Servers, Views};
 use crate::dns::Freshness;
 use crate::gossip::membership::Membership;
 use crate::gossip::pool::Pool;
-use crate::gossip::tags::Server;
+use crate::gossip::tags::{Server, is_foreign_server};
 use crate::local::Local;
 use crate::metrics::Metrics;
 use crate::task::Tasks;
@@ -39,6 +39,7 @@ pub(super) fn open_directory(
     let datacenter = config.identity.datacenter.clone();
     follow(&membership.lan, datacenter, tasks, move |found| {
         servers.set(&found.alive, &found.failed);
+        servers.set_heartbeats(!found.foreign);
         if !found.others {
             return;
         }
@@ -71,6 +72,8 @@ struct Found {
     failed: Vec<SocketAddr>,
     /// Whether those that are alive are others than before.
     others: bool,
+    /// Whether a server of Consul is alive.
+    foreign: bool,
 }
 
 /// Calls `change` with the servers there are, now and whenever they are others.
@@ -87,7 +90,7 @@ fn follow(
         loop {
             let mut found = find(&lan.members(), &datacenter);
             found.others = found.alive != known.alive;
-            if found.others || found.failed != known.failed {
+            if found.others || found.failed != known.failed || found.foreign != known.foreign {
                 change(&found);
                 known = found;
             }
@@ -111,10 +114,12 @@ fn find(members: &[Member], datacenter: &Datacenter) -> Found {
     let alive = addresses(MemberStatus::Alive);
     let mut failed = addresses(MemberStatus::Failed);
     failed.retain(|address| !alive.contains(address));
+    let is_foreign = |it: &Member| it.status == MemberStatus::Alive && is_foreign_server(&it.tags);
     Found {
         alive,
         failed,
         others: false,
+        foreign: members.iter().any(is_foreign),
     }
 }
 

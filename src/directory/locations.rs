@@ -26,6 +26,11 @@ const NODES_MAX: usize = 16_384;
 const COMMAND_MAX: usize = 512;
 /// Least time between two coordinates of one agent.
 const REPORT_INTERVAL: Duration = Duration::from_secs(15);
+/// A coordinate that has moved less than this since its last report has settled.
+const SETTLED: Duration = Duration::from_micros(500);
+/// Reports in a row that a settled coordinate skips. It is sent again after that: the catalog may have
+/// lost it.
+const SKIPS_MAX: u32 = 3;
 /// Coordinates that all agents of a datacenter together send in a second.
 const REPORTS_PER_SECOND: u64 = 64;
 
@@ -152,15 +157,20 @@ impl Directory {
     async fn report(&self, node: NodeName, look: impl Fn() -> (usize, Coordinate)) {
         let context = RequestContext::default();
         let mut told = false;
+        let (mut reported, mut skips) = (None, 0);
         loop {
             let interval = interval(look().0);
             // Spread out, so that agents that started together do not report together.
             let stagger = interval.mul_f64(rand::rng().random());
             tokio::time::sleep(interval + stagger).await;
             let (node, (_, coordinate)) = (node.clone(), look());
+            if skips < SKIPS_MAX && reported.is_some_and(|it| coordinate.shift(&it) < SETTLED) {
+                skips += 1;
+                continue;
+            }
             let location = Location { node, coordinate };
             match self.tell_location(&context, location).await {
-                Ok(()) => told = false,
+                Ok(()) => (told, reported, skips) = (false, Some(coordinate), 0),
                 // Where there is no server to ask, nothing is wrong with the coordinate.
                 Err(error @ WriteError::NoServers(_)) => {
                     tracing::debug!("the coordinate of this node was not taken: {error}");
@@ -328,6 +338,22 @@ mod tests {
         assert!((21..=41).contains(&looks.get()), "{}", looks.get());
         let waiting = directory.waiting.take();
         assert_eq!(waiting, [location("a", looks.get() - 1)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_settled_coordinate_is_reported_every_fourth_time() {
+        let tasks = Tasks::new();
+        let directory = directory(&tasks).await;
+        let reports = std::cell::RefCell::new(Vec::new());
+        let look = || {
+            reports.borrow_mut().push(directory.waiting.take().len());
+            (3, Coordinate::START)
+        };
+        let report = directory.report("a".parse().unwrap(), look);
+        drop(tokio::time::timeout(Duration::from_secs(300), report).await);
+        // The first look of each turn finds the report of the turn before.
+        let turns: Vec<_> = reports.take().into_iter().step_by(2).skip(1).collect();
+        assert_eq!(turns[..9], [1, 0, 0, 0, 1, 0, 0, 0, 1]);
     }
 
     #[test]

@@ -22,6 +22,7 @@ mod write;
 use std::borrow::Cow;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -73,6 +74,7 @@ pub struct Servers {
     /// For the reads that keep views current: there may be very many of them, and they must not keep
     /// those of clients waiting.
     follows: Caller,
+    take_heartbeats: Arc<AtomicBool>,
 }
 
 impl Servers {
@@ -89,6 +91,7 @@ impl Servers {
             calls: caller(config.streams_max),
             waits: caller(config.streams_max),
             follows: caller(FOLLOWS_MAX),
+            take_heartbeats: Arc::default(),
             rotation,
         }
     }
@@ -102,6 +105,11 @@ impl Servers {
         }
     }
 
+    /// Sets whether the servers take heartbeats, as herald's do. Default: they do not.
+    pub fn set_heartbeats(&self, taken: bool) {
+        self.take_heartbeats.store(taken, Ordering::Relaxed);
+    }
+
     /// Number of servers.
     pub fn len(&self) -> usize {
         self.rotation.len()
@@ -112,7 +120,7 @@ impl Servers {
         self.len() == 0
     }
 
-    /// Orders them anew every few minutes, so that agents spread over servers.
+    /// Returns to the preferred server every few minutes, so that agents stay spread over servers.
     pub fn keep_spread(&self, tasks: &Tasks) {
         self.calls.keep_spread(tasks);
     }

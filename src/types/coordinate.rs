@@ -70,13 +70,25 @@ impl Coordinate {
     /// The estimated round-trip time between two nodes. Capped at the longest `Duration` for
     /// numbers that no network has.
     pub fn distance(&self, other: &Self) -> Duration {
-        let pairs = self.vector.iter().zip(&other.vector);
-        let square: f64 = pairs.map(|(own, other)| (own - other).powi(2)).sum();
-        let raw = square.sqrt() + self.height + other.height;
+        let raw = self.span(other) + self.height + other.height;
         // Adjustments may be below zero, times may not.
         let adjusted = raw + self.adjustment + other.adjustment;
         let seconds = if adjusted > 0.0 { adjusted } else { raw };
         Duration::try_from_secs_f64(seconds.max(0.0)).unwrap_or(Duration::MAX)
+    }
+
+    /// The most by which a node's distance to any other has changed since it was at `earlier`.
+    pub fn shift(&self, earlier: &Self) -> Duration {
+        let offset = |it: &Self| it.height + it.adjustment;
+        let seconds = self.span(earlier) + (offset(self) - offset(earlier)).abs();
+        Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX)
+    }
+
+    /// The Euclidean distance of both vectors.
+    fn span(&self, other: &Self) -> f64 {
+        let pairs = self.vector.iter().zip(&other.vector);
+        let square: f64 = pairs.map(|(own, other)| (own - other).powi(2)).sum();
+        square.sqrt()
     }
 
     fn numbers(&self) -> impl Iterator<Item = f64> {

@@ -24,7 +24,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 
 use super::turns::in_turn;
-use super::wire::{Decode, Encode, Fields as _, QueryMeta, QueryOptions, Text};
+use super::wire::{Decode, Encode, Fields as _, HEARTBEAT, QueryMeta, QueryOptions, Text};
 use super::{Answer, Directory, ReadError, WriteError};
 use crate::catalog::{State, WatchKey};
 use crate::filter::{Filter, RowKind};
@@ -64,6 +64,7 @@ impl Methods {
             "Status.Leader" => status::leader(self),
             "Status.Peers" => status::peers(self),
             "Status.RaftStats" => status::raft_stats(self),
+            HEARTBEAT => status::heartbeat(self, call).await,
             "Catalog.ListDatacenters" => catalog::list_datacenters(self),
             "Catalog.Register" => register::register(self, call).await,
             "Catalog.Deregister" => register::deregister(self, call).await,
@@ -178,6 +179,16 @@ fn encode(value: &impl Encode) -> Vec<u8> {
     out
 }
 
+/// Describes an answer to its caller: its index, and how fresh it is.
+fn query_meta(answer: &Answer) -> QueryMeta<'static> {
+    QueryMeta {
+        consistency_level: Text::default(),
+        index: answer.index.0,
+        known_leader: answer.known_leader,
+        last_contact: i64::try_from(answer.last_contact.as_nanos()).unwrap_or(i64::MAX),
+    }
+}
+
 /// Writes the result of a read: rows under their name, and what is said of them.
 fn with_meta(
     answer: &Answer,
@@ -185,12 +196,7 @@ fn with_meta(
     out: &mut Vec<u8>,
     rows: impl FnOnce(&mut Writer<'_>),
 ) {
-    let meta = QueryMeta {
-        consistency_level: Text::default(),
-        index: answer.index.0,
-        known_leader: answer.known_leader,
-        last_contact: i64::try_from(answer.last_contact.as_nanos()).unwrap_or(i64::MAX),
-    };
+    let meta = query_meta(answer);
     let mut fields: Vec<(&'static str, &dyn Encode)> = Vec::with_capacity(4);
     meta.give(&mut fields);
     let mut writer = Writer::old(out);

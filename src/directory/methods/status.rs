@@ -1,9 +1,13 @@
 //! `Status`: who leads, who there is. Answered by every server from what it knows itself, whatever
 //! datacenter the request names, also without a leader.
 
-use super::{Methods, encode, refused};
-use crate::directory::wire::{RaftStats, Text};
-use crate::rpc::Answered;
+use std::time::Duration;
+
+use super::{Methods, decode, encode, query_meta, refused};
+use crate::catalog::WatchKey;
+use crate::directory::wire::{HeartbeatRequest, RaftStats, Text};
+use crate::rpc::{Answered, Call};
+use crate::types::{Consistency, Index, RequestContext, SERVERS_SERVICE};
 
 /// Term of a log that one server orders by itself, and has since its start.
 const TERM: u64 = 1;
@@ -34,6 +38,30 @@ pub(super) fn raft_stats(methods: &Methods) -> Answered {
         last_index: methods.directory.reader().applied().0,
         last_term: TERM,
     }))
+}
+
+/// `Status.Heartbeat`: a stale long poll of the service `consul` without its rows. It also ends when
+/// this server knows no leader, so an agent may count itself fresh while the call waits.
+pub(super) async fn heartbeat(methods: &Methods, call: Call<'_>) -> Answered {
+    let request: HeartbeatRequest = decode(call)?;
+    let keys = [WatchKey::ServiceHealth(
+        SERVERS_SERVICE.parse().map_err(refused)?,
+    )];
+    let at_once = RequestContext {
+        consistency: Consistency::Stale,
+        ..RequestContext::default()
+    };
+    let long_poll = RequestContext {
+        index: Some(Index(request.index)),
+        wait: Some(Duration::from_nanos(request.wait)),
+        ..at_once.clone()
+    };
+    let mut status = methods.directory.raft().map_err(refused)?.status_changed();
+    tokio::select! {
+        answer = methods.read(&long_poll, &keys) => drop(answer?),
+        _ = status.wait_for(|status| status.leader.is_none()) => {}
+    }
+    Ok(encode(&query_meta(&methods.read(&at_once, &keys).await?)))
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::net::IpAddr;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::plan::Step;
@@ -13,8 +14,11 @@ use crate::clock;
 use crate::directory::ReadError;
 use crate::directory::views::{Content, How, Picture, Reading, Source, Wanted};
 use crate::directory::wire::{
-    DatacenterRequest, QueryOptions, Rows, ServiceDumpRequest, read_answer,
+    DatacenterRequest, Decode, HEARTBEAT, HeartbeatRequest, QueryMeta, QueryOptions, Rows,
+    ServiceDumpRequest, read_answer,
 };
+use crate::msgpack::Reader;
+use crate::rpc::{CallError, CallerError, Pending};
 use crate::types::{Consistency, Index, NodeName, RequestContext, ServiceName};
 
 /// Longest time without a word from a leader after which a server still counts as following one.
@@ -35,6 +39,15 @@ impl Source for Remote {
             }
             Ok(picture)
         })
+    }
+
+    fn heartbeat(
+        &self,
+        index: Index,
+        wait: Duration,
+        limit: Duration,
+    ) -> Pending<'_, Option<Picture>> {
+        Box::pin(self.send_heartbeat(index, wait, limit))
     }
 }
 
@@ -130,16 +143,46 @@ impl Remote {
         let octets = self.ask(caller, method, request, deadline).await?;
         let mut fragment = Fragment::default();
         let meta = read_answer(&octets, rows, &mut fragment)?;
-        let index = Index(meta.index).max(Index(1));
-        let contact = u64::try_from(meta.last_contact).unwrap_or(0);
-        let last_contact = Duration::from_nanos(contact);
-        let picture = Picture {
-            index,
-            last_contact,
-            follows: meta.known_leader && last_contact <= CONTACT_MAX,
-            content: None,
-        };
-        Ok((fragment.finish(index), picture))
+        let picture = empty_picture(&meta);
+        Ok((fragment.finish(picture.index), picture))
+    }
+
+    async fn send_heartbeat(
+        &self,
+        index: Index,
+        wait: Duration,
+        limit: Duration,
+    ) -> Option<Picture> {
+        let servers = &self.servers;
+        if !servers.take_heartbeats.load(Ordering::Relaxed) {
+            return None;
+        }
+        let request = encoded(&HeartbeatRequest {
+            index: index.0,
+            wait: u64::try_from(wait.as_nanos()).ok()?,
+        });
+        let deadline = clock::now() + wait + wait / 16 + limit;
+        let answer = servers.follows.call(HEARTBEAT, &request, deadline).await;
+        if let Err(CallerError::Call(CallError::Remote(text))) = &answer
+            && text.contains("can't find method")
+        {
+            // An earlier release of herald.
+            servers.set_heartbeats(false);
+        }
+        let octets = answer.ok()?;
+        let meta = QueryMeta::read(&mut Reader::new(&octets)).ok()?;
+        Some(empty_picture(&meta))
+    }
+}
+
+/// Makes a picture of what a server says about its answer.
+fn empty_picture(meta: &QueryMeta<'_>) -> Picture {
+    let last_contact = Duration::from_nanos(u64::try_from(meta.last_contact).unwrap_or(0));
+    Picture {
+        index: Index(meta.index).max(Index(1)),
+        last_contact,
+        follows: meta.known_leader && last_contact <= CONTACT_MAX,
+        content: None,
     }
 }
 

@@ -8,7 +8,7 @@ use rand::RngExt;
 use tokio::sync::{Semaphore, mpsc, watch};
 
 use super::keeper::{REGRESSIONS_MAX, Told};
-use super::{How, Source, Wanted};
+use super::{How, Source, Wanted, heartbeat};
 use crate::types::{Consistency, Index};
 
 /// Times of the reads that keep views current.
@@ -22,6 +22,8 @@ pub(super) struct Pace {
     pub(super) round: Duration,
     /// How long the reads of `consul` wait: a fraction of the age from which an answer is stale.
     pub(super) beat: Duration,
+    /// How long the heartbeat of an agent without other views waits.
+    pub(super) idle_wait: Duration,
     /// Least time between two reads of one view: what changes all the time is not read all the time.
     pub(super) gap: Duration,
     /// The same after a server has told something older than what is known.
@@ -47,6 +49,7 @@ impl Default for Pace {
             wait: Duration::from_secs(60),
             round: Duration::from_secs(20),
             beat: Duration::from_secs(2),
+            idle_wait: Duration::from_secs(600),
             gap: Duration::from_millis(50),
             behind: Duration::from_secs(3),
             address: Duration::from_secs(5),
@@ -143,6 +146,9 @@ impl Follower {
                     let pace = &self.shared.pace;
                     let behind = self.regressions > 0;
                     tokio::time::sleep(if behind { pace.behind } else { pace.gap }).await;
+                    if self.beats && !behind {
+                        heartbeat::until_change(&self.shared, self.index).await;
+                    }
                 }
                 Outcome::Failed => {
                     failures = failures.saturating_add(1);

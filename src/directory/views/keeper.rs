@@ -58,6 +58,8 @@ pub(super) enum Told {
         last_contact: Duration,
         picture: Option<Picture>,
     },
+    /// A server is there, and heard from the leader so long ago.
+    Contact(Duration),
 }
 
 /// Something that exists and is kept current.
@@ -290,6 +292,7 @@ impl Keeper {
                 fresh,
                 outcome,
             } => self.end(wanted, fresh, outcome),
+            Told::Contact(last_contact) => self.contact(last_contact),
             Told::Followed {
                 wanted,
                 life,

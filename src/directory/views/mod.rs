@@ -6,7 +6,7 @@
 //! change (`follow`), until nobody has asked for ten minutes. What does not exist is believed for a
 //! second, in a table of its own (`missing`). One task (`keeper`) decides all of this; `held` puts
 //! the pictures that servers gave together in the catalog. The view of `consul` is always there:
-//! its reads are short, so that it tells whether servers can be reached.
+//! its `heartbeat` tells whether servers can be reached.
 //!
 //! **Invariant**: a name that is not held is called missing only after a server has said so.
 //! **Invariant**: views are bounded in number. Where there are too many, those that were not used
@@ -15,6 +15,7 @@
 
 mod budget;
 mod follow;
+mod heartbeat;
 mod held;
 mod keeper;
 mod missing;

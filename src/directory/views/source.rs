@@ -9,6 +9,7 @@ use super::Wanted;
 use crate::catalog::State;
 use crate::catalog::state::AddressOwner;
 use crate::directory::ReadError;
+use crate::rpc::Pending;
 use crate::types::{Consistency, Index, Node};
 
 /// How a read is made.
@@ -66,4 +67,14 @@ pub(in crate::directory) type Reading<'a> =
 pub(in crate::directory) trait Source: Debug + Send + Sync + 'static {
     /// Reads one thing.
     fn read<'a>(&'a self, wanted: &'a Wanted, how: &'a How) -> Reading<'a>;
+
+    /// Waits up to `wait` until `consul` has an index above `index`, or the server knows no leader.
+    /// Gives a picture without content; `None` if no answer comes within `limit` more, or the servers
+    /// take no heartbeats.
+    fn heartbeat(
+        &self,
+        index: Index,
+        wait: Duration,
+        limit: Duration,
+    ) -> Pending<'_, Option<Picture>>;
 }

@@ -12,6 +12,7 @@ use crate::catalog::open_client;
 use crate::catalog::state::AddressOwner;
 use crate::clock;
 use crate::directory::NoServers;
+use crate::rpc::Pending;
 use crate::types::{Address, Index, Meta, Node, Service, Weights};
 
 /// Servers that have services with one instance each.
@@ -25,6 +26,9 @@ struct Servers {
     cut_off: AtomicBool,
     reads: AtomicUsize,
     follows: AtomicUsize,
+    heartbeats: AtomicUsize,
+    /// Whether they take no heartbeats, as those of Consul.
+    foreign: AtomicBool,
 }
 
 impl Servers {
@@ -91,6 +95,22 @@ impl Servers {
 impl Source for Servers {
     fn read<'a>(&'a self, wanted: &'a Wanted, how: &'a How) -> Reading<'a> {
         Box::pin(self.answer(wanted, how))
+    }
+
+    fn heartbeat(&self, index: Index, wait: Duration, _: Duration) -> Pending<'_, Option<Picture>> {
+        self.heartbeats.fetch_add(1, Ordering::Relaxed);
+        let until = clock::now() + wait;
+        Box::pin(async move {
+            while !self.down.load(Ordering::Relaxed) && !self.foreign.load(Ordering::Relaxed) {
+                let changed = self.changed.notified();
+                let picture = self.picture(&service("consul")).of(None);
+                if picture.index > index || !picture.follows || clock::now() >= until {
+                    return Some(picture);
+                }
+                drop(tokio::time::timeout_at(until, changed).await);
+            }
+            None
+        })
     }
 }
 
@@ -440,4 +460,57 @@ async fn servers_that_follow_nobody_are_never_believed_what_is_older() {
     world.servers.set("web", Some(8));
     pass(SECOND * 130).await;
     assert_eq!(world.port("web"), Some(8));
+}
+
+/// Counts heartbeats, full reads and reports of contact in the next minute.
+async fn count_a_minute(world: &World) -> [usize; 3] {
+    let servers = &world.servers;
+    let take = || {
+        [&servers.heartbeats, &servers.follows, &world.heard]
+            .map(|count| count.swap(0, Ordering::Relaxed))
+    };
+    servers.changed.notify_waiters();
+    pass(SECOND * 5).await;
+    take();
+    pass(SECOND * 60).await;
+    take()
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_agent_stays_fresh_without_calls_and_sees_changes_at_once() {
+    let world = World::new(Config::default());
+    world.servers.set("consul", Some(8300));
+    assert_eq!(count_a_minute(&world).await, [0, 0, 30]);
+    world.servers.set("consul", Some(8301));
+    pass(SECOND / 100).await;
+    assert_eq!(world.port("consul"), Some(8301));
+    pass(SECOND * 5).await;
+    world.servers.down.store(true, Ordering::Relaxed);
+    let [.., contacts] = count_a_minute(&world).await;
+    assert_eq!(contacts, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn heartbeats_come_at_every_beat_with_another_view_or_without_a_leader() {
+    for has_view in [true, false] {
+        let world = World::new(Config::default());
+        world.servers.set("consul", Some(8300));
+        world.servers.set("web", Some(80));
+        pass(SECOND * 5).await;
+        if has_view {
+            world.want("web").await.unwrap();
+        } else {
+            world.servers.cut_off.store(true, Ordering::Relaxed);
+        }
+        let counts = count_a_minute(&world).await;
+        assert!(matches!(counts, [29..=30, 0..=1, _]), "{counts:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn servers_without_heartbeats_are_read_at_every_beat() {
+    let world = World::new(Config::default());
+    world.servers.foreign.store(true, Ordering::Relaxed);
+    let counts = count_a_minute(&world).await;
+    assert!(matches!(counts, [_, 29..=30, 29..=30]), "{counts:?}");
 }

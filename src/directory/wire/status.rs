@@ -1,4 +1,4 @@
-//! How far a server's log is, and snapshots.
+//! How far a server's log is, heartbeats, and snapshots.
 
 use super::{QueryMeta, Text, record};
 
@@ -29,3 +29,14 @@ record! {
         flatten { meta: QueryMeta<'a> }
     }
 }
+
+record! {
+    /// A heartbeat of one of herald's own agents; `Wait` is in nanoseconds.
+    HeartbeatRequest {
+        "Index" index: u64,
+        "Wait" wait: u64,
+    }
+}
+
+/// The method that takes a [`HeartbeatRequest`] and gives a [`QueryMeta`]. Consul does not have it.
+pub(in crate::directory) const HEARTBEAT: &str = "Status.Heartbeat";
