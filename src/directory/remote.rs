@@ -22,9 +22,9 @@ mod write;
 use std::borrow::Cow;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use arc_swap::ArcSwapOption;
 use tokio::time::Instant;
 
 use super::wire::{DecodeError, Encode, QueryOptions};
@@ -74,7 +74,8 @@ pub struct Servers {
     /// For the reads that keep views current: there may be very many of them, and they must not keep
     /// those of clients waiting.
     follows: Caller,
-    take_heartbeats: Arc<AtomicBool>,
+    /// From when on heartbeats are sent; `None` where the servers take none.
+    heartbeats_from: Arc<ArcSwapOption<Instant>>,
 }
 
 impl Servers {
@@ -91,7 +92,7 @@ impl Servers {
             calls: caller(config.streams_max),
             waits: caller(config.streams_max),
             follows: caller(FOLLOWS_MAX),
-            take_heartbeats: Arc::default(),
+            heartbeats_from: Arc::default(),
             rotation,
         }
     }
@@ -107,7 +108,8 @@ impl Servers {
 
     /// Sets whether the servers take heartbeats, as herald's do. Default: they do not.
     pub fn set_heartbeats(&self, taken: bool) {
-        self.take_heartbeats.store(taken, Ordering::Relaxed);
+        self.heartbeats_from
+            .store(taken.then(|| clock::now().into()));
     }
 
     /// Number of servers.

@@ -87,9 +87,9 @@ impl Rotation {
 
     /// Returns to the preferred order. Whether another server is the first now.
     pub fn restore(&self) -> bool {
-        let mut order = self.lock();
+        let order = &mut *self.lock();
         let has_moved = order.current.first() != order.preferred.first();
-        order.current = order.preferred.clone();
+        order.current.clone_from(&order.preferred);
         has_moved
     }
 

@@ -1,11 +1,14 @@
 //! Client agents of several servers: what their DNS says, whoever is gone.
 
 use std::net::Ipv4Addr;
+use std::time::Duration;
 
+use herald::clock;
 use serde_json::json;
 
 use crate::support::cluster::{Server, TestCluster, within};
 use crate::support::load::Load;
+use crate::support::network::Network;
 
 const SERVICE: &str = "/v1/agent/service/register";
 
@@ -116,4 +119,70 @@ async fn with_allow_stale_off_a_follower_asks_the_leader() {
     let alone = &cluster.servers[left];
     within(async || alone.extended_errors("web0").await == [22]).await;
     assert!(alone.addresses("web0").await.is_empty());
+}
+
+#[tokio::test]
+async fn an_idle_client_makes_no_calls_and_learns_that_its_server_has_lost_the_leader() {
+    let mut cluster = TestCluster::start(172, 2).await;
+    cluster.all_have_voters(&["s1", "s2"]).await;
+    let client = cluster.client("c1", 11);
+    within(async || {
+        client
+            .try_addresses("consul")
+            .await
+            .is_some_and(|it| it.len() == 2)
+    })
+    .await;
+    // The first time moves the client to the server that stays, if it was not there.
+    for _ in 0..2 {
+        until_no_calls(&cluster, Duration::from_secs(6)).await;
+        assert_eq!(client.extended_errors("consul").await, [0_u16; 0]);
+        cluster.servers[0].kill();
+        within(async || client.extended_errors("consul").await == [3]).await;
+        cluster.servers[0].start();
+        cluster.elects().await;
+        within(async || client.extended_errors("consul").await.is_empty()).await;
+    }
+}
+
+/// Waits until no server has answered a call for `time`.
+async fn until_no_calls(cluster: &TestCluster, time: Duration) {
+    let (mut calls, mut since) = (0, clock::now());
+    within(async || {
+        let before = std::mem::take(&mut calls);
+        for server in cluster.running() {
+            calls += server.figure("herald_rpc_calls_total").await.unwrap();
+        }
+        if calls != before {
+            since = clock::now();
+        }
+        since.elapsed() > time
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_client_leaves_a_server_that_has_lost_the_others() {
+    let Some(network) = Network::new("leaderless", 4) else {
+        return;
+    };
+    let cluster = network.cluster_of(3).await;
+    let client = network.client(4);
+    let servers: Vec<_> = cluster.running().map(|server| server.ip).collect();
+    // One of the three is the client's.
+    for place in 0..3 {
+        let other = &cluster.servers[(place + 1) % 3];
+        let [old, new] = [1, 2].map(|last| Ipv4Addr::new(10, 0, 0, last));
+        within(async || other.register("web", old).await.is_ok()).await;
+        cluster.all_answer("web", &[old]).await;
+        answer(&[&client], &[old]).await;
+        network.cut_from_raft(place, &servers);
+        within(async || other.register("web", new).await.is_ok()).await;
+        let begin = clock::now();
+        answer(&[&client], &[new]).await;
+        // A long poll at the old server would last a minute.
+        assert!(begin.elapsed().as_secs() < 30, "{:?}", begin.elapsed());
+        network.heal(place);
+        cluster.all_answer("web", &[new]).await;
+    }
 }

@@ -121,7 +121,7 @@ impl Network {
     }
 
     /// Starts an agent on a machine, which joins those before.
-    fn start(&self, number: u8, further: &[String]) -> Server {
+    pub(crate) fn start(&self, number: u8, further: &[String]) -> Server {
         let (directory, name) = (Directory::new(), format!("s{number}"));
         let (file, data) = (
             directory.write("quick.json", QUICK),
@@ -169,6 +169,16 @@ impl Network {
             for kind in kinds {
                 let rule = ["add", "rule", "inet", "cut", hook, direction, "servers"];
                 nft(&machine, &[&rule, *kind, &["drop"]].concat()).unwrap();
+            }
+        }
+    }
+
+    /// Makes the server at `place` deaf to `others` on port 8300; gossip and agents still reach it.
+    pub(crate) fn cut_from_raft(&self, place: usize, others: &[Ipv4Addr]) {
+        for other in others {
+            for port in ["sport", "dport"] {
+                let rule = format!("add rule inet cut input ip saddr {other} tcp {port} 8300 drop");
+                nft(&self.machine(place), &[&rule]).unwrap();
             }
         }
     }

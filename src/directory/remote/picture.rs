@@ -2,7 +2,6 @@
 
 use std::borrow::Cow;
 use std::net::IpAddr;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::plan::Step;
@@ -12,7 +11,7 @@ use crate::catalog::state::AddressOwner;
 use crate::catalog::{State, WatchKey};
 use crate::clock;
 use crate::directory::ReadError;
-use crate::directory::views::{Content, How, Picture, Reading, Source, Wanted};
+use crate::directory::views::{CONTACT_MAX, Content, How, Picture, Reading, Source, Wanted};
 use crate::directory::wire::{
     DatacenterRequest, Decode, HEARTBEAT, HeartbeatRequest, QueryMeta, QueryOptions, Rows,
     ServiceDumpRequest, read_answer,
@@ -21,8 +20,8 @@ use crate::msgpack::Reader;
 use crate::rpc::{CallError, CallerError, Pending};
 use crate::types::{Consistency, Index, NodeName, RequestContext, ServiceName};
 
-/// Longest time without a word from a leader after which a server still counts as following one.
-const CONTACT_MAX: Duration = Duration::from_secs(5);
+/// Time without heartbeats after a server has refused one, as earlier releases of herald do.
+const HEARTBEAT_RETRY: Duration = Duration::from_secs(300);
 
 impl Source for Remote {
     fn read<'a>(&'a self, wanted: &'a Wanted, how: &'a How) -> Reading<'a> {
@@ -154,7 +153,8 @@ impl Remote {
         limit: Duration,
     ) -> Option<Picture> {
         let servers = &self.servers;
-        if !servers.take_heartbeats.load(Ordering::Relaxed) {
+        let server = servers.rotation.first()?;
+        if clock::now() < *servers.heartbeats_from.load_full()? {
             return None;
         }
         let request = encoded(&HeartbeatRequest {
@@ -163,15 +163,17 @@ impl Remote {
         });
         let deadline = clock::now() + wait + wait / 16 + limit;
         let answer = servers.follows.call(HEARTBEAT, &request, deadline).await;
-        if let Err(CallerError::Call(CallError::Remote(text))) = &answer
-            && text.contains("can't find method")
-        {
-            // An earlier release of herald.
-            servers.set_heartbeats(false);
+        if let Err(CallerError::Call(CallError::Remote(_))) = &answer {
+            let later = clock::now() + HEARTBEAT_RETRY;
+            servers.heartbeats_from.store(Some(later.into()));
         }
         let octets = answer.ok()?;
-        let meta = QueryMeta::read(&mut Reader::new(&octets)).ok()?;
-        Some(empty_picture(&meta))
+        let picture = empty_picture(&QueryMeta::read(&mut Reader::new(&octets)).ok()?);
+        if picture.last_contact > CONTACT_MAX {
+            // That is longer than an election takes: the others may have a leader.
+            servers.rotation.failed(server);
+        }
+        Some(picture)
     }
 }
 

@@ -99,7 +99,7 @@ pub(super) struct Shared {
     pub(super) places: Arc<Semaphore>,
     /// Views that there are.
     pub(super) views: Arc<AtomicUsize>,
-    /// Wakes those that wait after a failure.
+    /// Has all followers read again soon: another server may be the one to ask.
     pub(super) woken: watch::Sender<()>,
 }
 
@@ -122,6 +122,8 @@ pub(super) struct Follower {
 enum Outcome {
     Told,
     Failed,
+    /// It was given up, to be sent again.
+    Interrupted,
     /// Nobody listens any more.
     Ended,
 }
@@ -137,7 +139,7 @@ impl Follower {
                 tokio::time::sleep(staggered(self.shared.pace.address)).await;
             }
             woken.mark_unchanged();
-            match self.read(is_address).await {
+            match self.read(is_address, &mut woken).await {
                 Outcome::Told => {
                     if self.beats && failures > 0 {
                         self.shared.woken.send_replace(());
@@ -154,13 +156,14 @@ impl Follower {
                     failures = failures.saturating_add(1);
                     self.rest(failures, &mut woken).await;
                 }
+                Outcome::Interrupted => {}
                 Outcome::Ended => return,
             }
         }
     }
 
     /// Reads once and tells what is new.
-    async fn read(&mut self, is_address: bool) -> Outcome {
+    async fn read(&mut self, is_address: bool, woken: &mut watch::Receiver<()>) -> Outcome {
         let pace = &self.shared.pace;
         let _place = if self.beats {
             None
@@ -183,7 +186,16 @@ impl Follower {
             limit: pace.limit,
             follows: true,
         };
-        let picture = match self.shared.source.read(&self.wanted, &how).await {
+        let interrupted = async {
+            // `shared` holds the sender, so this cannot fail.
+            drop(woken.changed().await);
+            tokio::time::sleep(staggered(pace.stagger)).await;
+        };
+        let answer = tokio::select! {
+            answer = self.shared.source.read(&self.wanted, &how) => answer,
+            () = interrupted, if !self.beats => return Outcome::Interrupted,
+        };
+        let picture = match answer {
             Ok(picture) => picture,
             Err(error) => {
                 tracing::debug!("{} cannot be kept current: {error}", self.wanted);

@@ -1,9 +1,9 @@
-//! Heartbeats: the cheap way to wait for a change of `consul`, and to know that a server follows a
-//! leader meanwhile.
+//! Heartbeats: the cheap way to wait for a change of `consul`, the service that lists the servers, and
+//! to know meanwhile that a server follows a leader.
 //!
-//! An agent that holds other views sends one at every beat, since their age must be known. An idle
-//! agent leaves one waiting for minutes. Its server answers it as soon as it loses the leader, and the
-//! session's pings or gossip end it if the server goes.
+//! An agent that holds other views sends one every two seconds, since their age must be known. An
+//! idle agent leaves one waiting for minutes, and counts as fresh meanwhile. Its server answers as soon
+//! as it loses the leader. If the server falls silent, gossip ends the wait, or within 40 s a ping.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -17,7 +17,10 @@ use super::budget::Budget;
 use super::follow::{Follower, Shared};
 use super::held::{Held, HoldError};
 use super::missing::Missing;
-use super::{Config, Content, Heard, How, Picture, Presence, ReadError, Start, WantError, Wanted};
+use super::{
+    CONTACT_MAX, Config, Content, Heard, How, Picture, Presence, ReadError, Start, WantError,
+    Wanted,
+};
 use crate::catalog::Reader;
 use crate::clock;
 use crate::metrics::Metrics;
@@ -102,6 +105,8 @@ pub(super) struct Keeper {
     heard: Heard,
     /// When a server last answered.
     heard_at: Option<Instant>,
+    /// Whether that server had lost the leader.
+    was_stale: bool,
     views: HashMap<Wanted, View>,
     addresses: usize,
     lives: u64,
@@ -175,6 +180,7 @@ impl Keeper {
             reader: start.reader,
             heard: start.heard,
             heard_at: None,
+            was_stale: false,
             views: HashMap::new(),
             addresses: 0,
             lives: 0,
@@ -355,6 +361,11 @@ impl Keeper {
     /// A server has answered.
     fn contact(&mut self, last_contact: Duration) {
         self.heard_at = Some(clock::now());
+        let is_stale = last_contact > CONTACT_MAX;
+        if std::mem::replace(&mut self.was_stale, is_stale) && !is_stale {
+            // Long polls may still wait at the stale server.
+            self.shared.woken.send_replace(());
+        }
         (self.heard)(last_contact);
     }
 

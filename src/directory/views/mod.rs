@@ -37,7 +37,7 @@ use crate::task::Tasks;
 use crate::types::{NodeName, ServiceName};
 
 use self::keeper::{Ask, Keeper};
-pub(super) use self::source::{Content, How, Picture, Reading, Source};
+pub(super) use self::source::{CONTACT_MAX, Content, How, Picture, Reading, Source};
 
 /// What DNS may want.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -12,6 +12,9 @@ use crate::directory::ReadError;
 use crate::rpc::Pending;
 use crate::types::{Consistency, Index, Node};
 
+/// Longest time without a word from a leader after which a server still counts as following one.
+pub(in crate::directory) const CONTACT_MAX: Duration = Duration::from_secs(5);
+
 /// How a read is made.
 #[derive(Clone, Debug)]
 pub(in crate::directory) struct How {
