@@ -413,7 +413,8 @@ impl Swim {
                 node: &own.name,
             }),
         });
-        // Only a probe names its source. A witness asks many times: no broadcasts are spent on that.
+        // Only a probe names its source. A witness's many requests get no broadcasts, and start no
+        // inquiry: witnesses would ask each other for ever.
         let member = answer_to.member && self.is_at(ask.node, address);
         self.send(turn, Receiver { address, member }, &ping);
         if member {

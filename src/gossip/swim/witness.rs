@@ -1,15 +1,16 @@
 //! Finds out within about half a second whether a node is reachable, long before it is declared dead.
 //!
 //! A few nodes of the pool, its servers, are *witnesses*. A node whose probe gets no direct answer
-//! sends one of its indirect pings to a witness. That request, a suspicion or a closed connection
-//! starts an *inquiry*: the witness pings the node at every beat, directly and through the other
-//! witnesses, and once over a stream. The first ack ends the inquiry. The node is unreachable if no
-//! ack comes and a majority of the witnesses has missed it.
+//! asks a witness too for an indirect ping. That request, a suspicion or a closed connection
+//! starts an *inquiry*: the witness pings the node every 50 ms (a *beat*), directly and through the
+//! other witnesses, and twice over a stream. The first ack ends the inquiry. The node is
+//! unreachable if no ack comes and a majority of the witnesses has missed it.
 //!
-//! A witness also pings *awaited* nodes, and reports their first ack.
+//! A witness also pings *awaited* nodes, which were unreachable before, and reports their first ack.
 //!
 //! **Invariant**: only memberlist's own messages are sent, and no verdict changes the state of a node.
-//! **Invariant**: silence counts only together with a nack, so a witness that is cut off has no verdict.
+//! **Invariant**: silence counts only together with a nack, which shows that the witness is not cut off.
+//! In a pool of two it never counts.
 //! **Invariant**: a witness that did not run for several beats begins its inquiries again.
 
 use std::collections::{HashSet, VecDeque};
@@ -23,7 +24,7 @@ use super::delegate::Turn;
 use super::gossip::{Receiver, greatest_version};
 use super::members::{OWN, Slot};
 use super::probe::STREAM_PING_SINCE;
-use super::{Event, Name, Swim};
+use super::{Event, Name, State, Swim};
 use crate::gossip::actions::{Request, Time};
 use crate::gossip::wire::{IndirectPing, Message, Ping};
 
@@ -33,6 +34,8 @@ const BEATS_OF_TIMEOUT: u32 = 10;
 const BEAT_MIN: Duration = Duration::from_millis(50);
 /// Beats at which the helpers are asked. Most inquiries end with the direct ping of beat 0.
 const HELPER_BEATS: RangeInclusive<u32> = 1..=6;
+/// Beats at which a stream is tried: TCP repeats a lost SYN only after the inquiry is over.
+const STREAM_BEATS: [u32; 2] = [1, 6];
 /// First beat with a verdict. Where 20 % of all packets are lost, the pings until then miss a living
 /// node about once in ten million inquiries (three witnesses).
 const VERDICT_BEAT: u32 = BEATS_OF_TIMEOUT + 2;
@@ -40,28 +43,30 @@ const VERDICT_BEAT: u32 = BEATS_OF_TIMEOUT + 2;
 const LAST_BEAT: u32 = 2 * BEATS_OF_TIMEOUT;
 /// A beat that is late by this many beats shows that this node was starved of CPU.
 const STARVED_BEATS: u32 = 4;
-/// Inquiries that run at a time. Each holds a stream, and probes need some too.
-const RUNNING_MAX: usize = 48;
+/// Inquiries that run at a time. Each holds two streams, and probes need some too.
+const RUNNING_MAX: usize = 32;
 /// Inquiries that wait for their turn. Gossip finds further dead nodes by itself.
 const QUEUED_MAX: usize = 1_024;
 /// Awaited nodes that one beat pings.
 const AWAITED_OF_BEAT: usize = 32;
+/// Mean beats between two streams to one awaited node, at least.
+const AWAITED_STREAM_BEATS: usize = 4;
 /// Other nodes that help a witness which is the only one.
 const SUBSTITUTES: usize = 2;
 
-/// What the agent tells the protocol about witnesses and their work.
+/// An input that names the witnesses, or gives one of them work.
 #[derive(Clone, Debug)]
 pub enum WitnessInput {
     /// These nodes are the witnesses from now on.
     Witnesses(Vec<Name>),
-    /// A connection of this node has closed. If its host refuses a stream too, it is unreachable at
+    /// A connection with the named node has closed. If its host refuses a stream too, it is unreachable at
     /// once.
     Disconnected(Name),
     /// These nodes are awaited from now on, each until it answers.
     Await(Vec<Name>),
 }
 
-/// What a witness has found out about a node.
+/// A witness's finding on whether a node is reachable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Verdict {
     /// The node's name.
@@ -166,18 +171,18 @@ impl Swim {
     pub(super) fn witness_input(&mut self, now: Time, input: WitnessInput) {
         match input {
             WitnessInput::Witnesses(names) => self.witnessing.witnesses = names,
-            WitnessInput::Disconnected(name) => {
-                if let Some(inquiry) = self.inquiry(now, &name) {
-                    inquiry.disconnected = true;
-                }
-            }
+            WitnessInput::Disconnected(name) => self.queue_inquiry(now, &name, true),
             WitnessInput::Await(names) => self.await_nodes(now, names),
         }
     }
 
     /// Starts an inquiry about a node that has missed a ping, if this node is a witness.
     pub(super) fn inquire(&mut self, now: Time, name: &str) {
-        self.inquiry(now, name);
+        // Every suspect has had an inquiry. Further ones must not delay those about new nodes.
+        let is_suspect = matches!(self.find(name), Some((_, State::Suspect, _)));
+        if !is_suspect || self.witnessing.queued.is_empty() {
+            self.queue_inquiry(now, name, false);
+        }
     }
 
     /// Chooses the witness that is told that `target` has missed a ping. `None` if one of the nodes
@@ -216,28 +221,34 @@ impl Swim {
         work.beats = work.beats.wrapping_add(1);
     }
 
-    /// Finds or queues the inquiry about a node. `None` if this node makes none about it.
-    fn inquiry(&mut self, now: Time, name: &str) -> Option<&mut Inquiry> {
-        let (slot, record) = self.members.by_name(name)?;
+    /// Queues an inquiry about a live node, unless there is one or this node is no witness.
+    fn queue_inquiry(&mut self, now: Time, name: &str, disconnected: bool) {
+        let Some((slot, record)) = self.members.by_name(name) else {
+            return;
+        };
         if slot == OWN || !record.is_live() || !self.is_witness() {
-            return None;
+            return;
         }
         let work = &mut self.witnessing;
-        let is_it = |inquiry: &Inquiry| *inquiry.target.name == *name;
-        if work.queued.len() < QUEUED_MAX && !work.running.iter().chain(&work.queued).any(is_it) {
-            work.queued.push_back(Inquiry {
-                target: Target {
-                    name: record.node.name.clone(),
-                    sequence: self.probes.next_sequence(),
-                },
-                disconnected: false,
-                beat: 0,
-                helpers: Vec::new(),
-            });
-            work.next_beat.get_or_insert(now);
-        }
         let mut all = work.running.iter_mut().chain(&mut work.queued);
-        all.find(|inquiry| is_it(inquiry))
+        if let Some(inquiry) = all.find(|it| *it.target.name == *name) {
+            inquiry.disconnected |= disconnected;
+            return;
+        }
+        let inquiry = Inquiry {
+            target: Target {
+                name: record.node.name.clone(),
+                sequence: self.probes.next_sequence(),
+            },
+            disconnected,
+            beat: 0,
+            helpers: Vec::new(),
+        };
+        // A closed connection goes first: its inquiry mostly takes one beat.
+        let place = if disconnected { 0 } else { work.queued.len() };
+        work.queued.insert(place, inquiry);
+        work.queued.truncate(QUEUED_MAX);
+        work.next_beat.get_or_insert(now);
     }
 
     /// Runs one beat of an inquiry. Returns whether the inquiry goes on.
@@ -253,11 +264,13 @@ impl Swim {
         }
         self.ping(turn, &inquiry.target, address);
         if beat == 0 && inquiry.disconnected {
-            // A refusal comes at once. A process that is just dying may still accept: see beat 1.
+            // A refusal comes at once. A process that is just dying may accept, and refuse the next stream.
             self.ping_by_stream(turn, &inquiry.target, 1);
         }
+        if STREAM_BEATS.contains(&beat) {
+            self.ping_by_stream(turn, &inquiry.target, VERDICT_BEAT - beat);
+        }
         if beat == *HELPER_BEATS.start() {
-            self.ping_by_stream(turn, &inquiry.target, BEATS_OF_TIMEOUT);
             inquiry.helpers = self.choose_helpers(turn.now, slot);
         }
         if HELPER_BEATS.contains(&beat) {
@@ -317,7 +330,8 @@ impl Swim {
             }
         }
         // One stream a beat at most, for nodes that UDP does not reach.
-        if let Some(target) = batch.get(self.random.random_range(0..AWAITED_OF_BEAT)) {
+        let lots = batch.len().max(AWAITED_STREAM_BEATS);
+        if let Some(target) = batch.get(self.random.random_range(0..lots)) {
             self.ping_by_stream(turn, target, BEATS_OF_TIMEOUT);
         }
     }

@@ -44,7 +44,7 @@ impl Damping {
         for name in self.doubted.difference(&before) {
             let flaps = self.flaps.entry(name.clone()).or_default();
             flaps.begins.push(now);
-            // Long hold-downs leave room for few doubts in a minute; only a calm minute ends them.
+            // Once begun, the hold-down doubles until a minute passes without a new doubt.
             if flaps.begins.len() > FREE || !flaps.hold.is_zero() {
                 flaps.hold = (flaps.hold * 2).clamp(HOLD_MIN, HOLD_MAX);
             }

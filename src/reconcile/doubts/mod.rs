@@ -23,7 +23,7 @@ use crate::catalog::{Command, NodeEntry, Operation, Reader};
 use crate::clock;
 use crate::gossip::pool::Pool;
 use crate::gossip::swim::{Verdict, WitnessInput};
-use crate::raft::Raft;
+use crate::raft::{ProposeError, Raft};
 use crate::task::Tasks;
 use crate::types::{MemberStatus, NodeName, RequestContext, SERF_HEALTH, Status};
 
@@ -32,6 +32,8 @@ const REVIEW: Duration = Duration::from_millis(100);
 /// Time after which a closed connection is reported a second time: an agent that is stopped closes
 /// its gossip port last.
 const SECOND_REPORT: Duration = Duration::from_millis(300);
+/// Least time between two searches for the members at closed connections.
+const REPORT_GAP: Duration = Duration::from_millis(20);
 /// Longest wait of a verdict for the log: it outlasts an election, and is out of date after that.
 const WRITE_DEADLINE: Duration = Duration::from_secs(2);
 
@@ -88,6 +90,7 @@ async fn report(pool: impl Witness, mut closed: broadcast::Receiver<IpAddr>, del
                 pool.witness(WitnessInput::Disconnected(name)).await;
             }
         }
+        tokio::time::sleep(REPORT_GAP).await;
     }
 }
 
@@ -104,7 +107,10 @@ impl<P: Witness> Doubter<P> {
     async fn write_verdicts(self, mut verdicts: broadcast::Receiver<Verdict>) {
         while let Some(batch) = next_batch(&mut verdicts).await {
             let doubt = |it: &Verdict| Some((it.node.parse().ok()?, !it.reachable));
-            self.write(batch.iter().filter_map(doubt).collect()).await;
+            if !self.write(batch.iter().filter_map(doubt).collect()).await {
+                // Verdicts that gathered while this server had no leader are out of date.
+                verdicts = verdicts.resubscribe();
+            }
         }
     }
 
@@ -134,6 +140,7 @@ impl<P: Witness> Doubter<P> {
         for entry in &doubted {
             let name = &entry.node.name;
             let is_settled = match statuses.get(name.as_str()) {
+                // The leader cannot ping itself, and is reachable since it leads.
                 Some(MemberStatus::Alive) => *name == self.config.node.name,
                 // Until the check is critical, only the doubt keeps the instances out.
                 Some(_) => is_critical(entry),
@@ -150,8 +157,8 @@ impl<P: Witness> Doubter<P> {
     }
 
     /// Writes for each node whether it is doubted, where that is news. Does not retry: the next missed
-    /// probe or review comes to the same result.
-    async fn write(&self, doubts: BTreeMap<NodeName, bool>) {
+    /// probe or review comes to the same result. Returns whether the log took them.
+    async fn write(&self, doubts: BTreeMap<NodeName, bool>) -> bool {
         let state = self.reader.state();
         let is_news = |(name, doubted): &(NodeName, bool)| {
             state.node(name).is_some_and(|it| it.doubted != *doubted)
@@ -159,17 +166,21 @@ impl<P: Witness> Doubter<P> {
         let news: Vec<_> = doubts.into_iter().filter(is_news).collect();
         drop(state);
         for batch in news.chunks(OPERATIONS_MAX) {
-            self.propose(batch).await;
+            if let Err(error) = self.propose(batch).await {
+                tracing::debug!("{} doubts are not written: {error}", news.len());
+                return false;
+            }
         }
+        true
     }
 
-    async fn propose(&self, doubts: &[(NodeName, bool)]) {
+    async fn propose(&self, doubts: &[(NodeName, bool)]) -> Result<(), ProposeError> {
         let operation = |(node, doubted)| Operation::Doubt(node, doubted);
         let operations: Vec<_> = doubts.iter().cloned().map(operation).collect();
         // A server stops at a command that it cannot read.
         let newest = newest_kind(&self.config.datacenter, &self.pool.members());
         if operations.iter().any(|it| it.is_beyond(newest)) {
-            return;
+            return Ok(());
         }
         let command = Command {
             request: rand::rng().random(),
@@ -179,10 +190,7 @@ impl<P: Witness> Doubter<P> {
             deadline: Some(WRITE_DEADLINE),
             ..RequestContext::default()
         };
-        if let Err(error) = self.raft.propose(&context, command).await {
-            tracing::debug!("{} doubts are not written: {error}", doubts.len());
-            return;
-        }
+        self.raft.propose(&context, command).await?;
         for (node, doubted) in doubts {
             if *doubted {
                 tracing::info!(
@@ -193,6 +201,7 @@ impl<P: Witness> Doubter<P> {
                 tracing::info!("node {node} is no longer doubted");
             }
         }
+        Ok(())
     }
 }
 

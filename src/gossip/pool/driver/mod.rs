@@ -57,8 +57,11 @@ const EVENTS_MAX: usize = 1_024;
 /// Calls of `join` that run at a time.
 const JOINS_MAX: usize = 8;
 
-/// Streams that the protocol opens at a time.
-const OUTGOING_MAX: usize = 64;
+/// Streams that the protocol opens at a time. A busy witness takes about 75.
+const OUTGOING_MAX: usize = 96;
+
+/// Witnesses at most, however many members call themselves servers.
+const WITNESSES_MAX: usize = 9;
 
 /// Queries of this node that wait for answers at a time.
 const QUERIES_MAX: usize = 64;
@@ -388,7 +391,7 @@ impl Driver {
         self.published = protocol.members_version();
         if self.shared.scope == Scope::Lan {
             let input = Input::Witness(WitnessInput::Witnesses(witnesses(&members)));
-            // Only exchanges are refused.
+            // This input cannot fail.
             let _ = self.feed(protocol, input);
         }
         self.shared.counts.members(&members);
@@ -401,7 +404,10 @@ impl Driver {
 fn witnesses(members: &[Member]) -> Vec<Name> {
     let servers = members.iter().filter_map(Server::of);
     let living = servers.filter(|it| it.is_herald() && it.status == MemberStatus::Alive);
-    living.map(|server| server.name.into()).collect()
+    living
+        .take(WITNESSES_MAX)
+        .map(|server| server.name.into())
+        .collect()
 }
 
 /// The protocol of a pool that listens on `bound`.
