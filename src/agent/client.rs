@@ -142,7 +142,7 @@ mod tests {
             name: port.to_owned(),
             address: IpAddr::V4(Ipv4Addr::LOCALHOST),
             port: 8301,
-            tags: tags.into(),
+            tags: Arc::new(tags.into()),
             status,
             versions: [0; 6],
         }
@@ -151,7 +151,7 @@ mod tests {
     #[test]
     fn the_living_servers_of_the_datacenter_are_asked_and_failed_ones_given_up() {
         let mut client = member("1", "dc1", MemberStatus::Alive);
-        client.tags.insert("role".to_owned(), "node".to_owned());
+        Arc::make_mut(&mut client.tags).insert("role".to_owned(), "node".to_owned());
         let members = [
             member("8302", "dc1", MemberStatus::Alive),
             member("8300", "dc1", MemberStatus::Alive),

@@ -202,7 +202,7 @@ mod tests {
             name: node.to_owned(),
             address: [127, 0, 0, 1].into(),
             port: 8301,
-            tags: agent.lan_tags(),
+            tags: agent.lan_tags().into(),
             status: MemberStatus::Alive,
             versions: [1, 5, 2, 2, 5, 4],
         }
@@ -214,7 +214,7 @@ mod tests {
         let mut failed = server("failed", "dc1", Some(3));
         failed.status = MemberStatus::Failed;
         let mut client = server("client", "dc1", Some(6));
-        client.tags.insert("role".to_owned(), "node".to_owned());
+        std::sync::Arc::make_mut(&mut client.tags).insert("role".to_owned(), "node".to_owned());
         let mut v6 = server("v6", "dc1", Some(7));
         v6.address = "::1".parse().unwrap();
         let lan = [
@@ -239,7 +239,7 @@ mod tests {
     fn a_server_counts_as_known_while_it_is_alive_and_another_one() {
         let mut other = server("other", "dc1", None);
         let mut client = server("client", "dc1", None);
-        client.tags.insert("role".to_owned(), "node".to_owned());
+        std::sync::Arc::make_mut(&mut client.tags).insert("role".to_owned(), "node".to_owned());
         let own = server("own", "dc1", None);
         assert!(knows_server(&[own.clone(), other.clone()], "own"));
         other.status = MemberStatus::Failed;

@@ -72,7 +72,7 @@ mod tests {
             name: name.to_owned(),
             address: [127, 0, 0, 1].into(),
             port: 8301,
-            tags: tags.collect(),
+            tags: std::sync::Arc::new(tags.collect()),
             status: MemberStatus::Alive,
             versions: [1, 5, 2, 2, 5, 4],
         }

@@ -177,7 +177,7 @@ mod tests {
             name: name.to_owned(),
             address: [127, 0, 0, 1].into(),
             port: 8302,
-            tags: tag.into_iter().collect(),
+            tags: std::sync::Arc::new(tag.into_iter().collect()),
             status,
             versions: [1, 5, 2, 2, 5, 4],
         }

@@ -81,7 +81,7 @@ mod tests {
             name: name.to_owned(),
             address: IpAddr::V4(Ipv4Addr::LOCALHOST),
             port: 8302,
-            tags: [("dc".to_owned(), datacenter.to_owned())].into(),
+            tags: std::sync::Arc::new([("dc".to_owned(), datacenter.to_owned())].into()),
             status,
             versions: [0; 6],
         }

@@ -53,7 +53,7 @@ pub(super) fn server(number: u8, expect: u32) -> Member {
         name: format!("s{number}"),
         address: [10, 0, 0, number].into(),
         port: 8301,
-        tags: agent.lan_tags(),
+        tags: agent.lan_tags().into(),
         status: MemberStatus::Alive,
         versions: [1, 5, 2, 2, 5, 4],
     }
@@ -61,7 +61,7 @@ pub(super) fn server(number: u8, expect: u32) -> Member {
 
 /// The member with a tag.
 pub(super) fn with(mut member: Member, name: &str, value: &str) -> Member {
-    member.tags.insert(name.to_owned(), value.to_owned());
+    std::sync::Arc::make_mut(&mut member.tags).insert(name.to_owned(), value.to_owned());
     member
 }
 
@@ -72,6 +72,6 @@ pub(super) fn now(member: Member, status: MemberStatus) -> Member {
 
 /// The same, but of Consul.
 pub(super) fn foreign(mut member: Member) -> Member {
-    member.tags.remove("impl");
+    std::sync::Arc::make_mut(&mut member.tags).remove("impl");
     member
 }

@@ -49,7 +49,7 @@ fn client(name: &str) -> Member {
         name: name.into(),
         address: [10, 0, 0, 1].into(),
         port: 8301,
-        tags: agent.lan_tags(),
+        tags: agent.lan_tags().into(),
         status: MemberStatus::Alive,
         versions: [1, 5, 2, 2, 5, 4],
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 /// State of a member in the gossip pool; the numbers are those of the API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,8 +41,8 @@ pub struct Member {
     pub address: IpAddr,
     /// Gossip port.
     pub port: u16,
-    /// What it says about itself: role, datacenter, build …
-    pub tags: BTreeMap<String, String>,
+    /// What it says about itself: role, datacenter, build … Shared by all published lists.
+    pub tags: Arc<BTreeMap<String, String>>,
     /// State.
     pub status: MemberStatus,
     /// What it speaks: least, greatest and spoken version of memberlist, then of serf.

@@ -74,7 +74,7 @@ async fn one_that_returns_under_its_name_is_alive_again() {
     again.join(&other).await;
     // The new process begins with incarnation 1, which is old news: it must refute.
     other.sees("a", Alive).await;
-    eventually(async || other.pool.members()[0].tags == tags(&[("of", "again")])).await;
+    eventually(async || *other.pool.members()[0].tags == tags(&[("of", "again")])).await;
     again.sees("b", Alive).await;
     again.kill().await;
     other.kill().await;
@@ -88,7 +88,7 @@ async fn other_tags_reach_everybody() {
     nodes[0].pool.set_tags(tags(&[("v", "2")])).await.unwrap();
     changed.changed().await.unwrap();
     for node in &nodes {
-        eventually(async || node.pool.members()[0].tags == tags(&[("v", "2")])).await;
+        eventually(async || *node.pool.members()[0].tags == tags(&[("v", "2")])).await;
     }
     let long = tags(&[("v", &"x".repeat(600))]);
     let refused = nodes[0].pool.set_tags(long).await.unwrap_err();

@@ -57,7 +57,7 @@ impl Control for NodeControl {
             name: name.to_owned(),
             address: [127, 0, 0, 1].into(),
             port: 8301,
-            tags: [("role".to_owned(), "consul".to_owned())].into(),
+            tags: std::sync::Arc::new([("role".to_owned(), "consul".to_owned())].into()),
             status: MemberStatus::Alive,
             versions: [1, 5, 2, 2, 5, 4],
         }]
@@ -94,7 +94,7 @@ fn members(node: &herald::types::Node) -> Arc<[Member]> {
         name: node.name.to_string(),
         address: [127, 0, 0, 1].into(),
         port: 8301,
-        tags: agent.lan_tags(),
+        tags: agent.lan_tags().into(),
         status: MemberStatus::Alive,
         versions: [1, 5, 2, 2, 5, 4],
     };

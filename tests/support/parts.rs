@@ -65,7 +65,7 @@ impl Control for TestControl {
             name: "<n1>".to_owned(),
             address: [127, 0, 0, 1].into(),
             port: 8301,
-            tags: BTreeMap::new(),
+            tags: BTreeMap::new().into(),
             status: MemberStatus::Alive,
             versions: [1, 5, 2, 2, 5, 4],
         }]

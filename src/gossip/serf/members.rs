@@ -15,7 +15,7 @@ use crate::types::{Member, MemberStatus};
 pub(super) struct Record {
     pub(super) name: Name,
     pub(super) address: SocketAddr,
-    pub(super) tags: Tags,
+    pub(super) tags: Arc<Tags>,
     /// The tags as they came, to see at once whether others come.
     meta: Arc<[u8]>,
     pub(super) versions: Versions,
@@ -44,7 +44,7 @@ impl Record {
         Self {
             name: node.name.clone(),
             address: node.address,
-            tags: meta::decode(&node.meta).unwrap_or_default(),
+            tags: meta::decode(&node.meta).unwrap_or_default().into(),
             meta: node.meta.clone(),
             versions: node.versions,
             status: MemberStatus::Alive,
@@ -123,7 +123,7 @@ impl Record {
             name: self.name.as_ref().to_owned(),
             address: self.address.ip(),
             port: self.address.port(),
-            tags: self.tags.clone(),
+            tags: Arc::clone(&self.tags),
             status: self.status,
             versions: self.versions.0,
         }
@@ -265,7 +265,7 @@ impl Members {
         record.versions = node.versions;
         if !same_meta {
             leave_id(&mut self.ids, record);
-            record.tags = meta::decode(&node.meta).unwrap_or_default();
+            record.tags = meta::decode(&node.meta).unwrap_or_default().into();
             record.meta = node.meta.clone();
         }
         if !same_place {
@@ -281,7 +281,7 @@ impl Members {
         self.records
             .get(&node.name)
             .filter(|record| record.meta == node.meta)
-            .map(|record| &record.tags)
+            .map(|record| &*record.tags)
     }
 
     pub(super) fn remove(&mut self, name: &str) -> Option<Record> {

@@ -229,7 +229,7 @@ impl Swim {
         let known = self.members.by_name(&key.0);
         let known = known.map(|(_, record)| record.clone());
         // Where the node was before, others may still believe it to be: that is no conflict.
-        let Some(known) = known.filter(|known| known.before != Some(key.1)) else {
+        let Some(known) = known.filter(|known| known.before.as_deref() != Some(&key.1)) else {
             self.claims.all.remove(&key);
             return;
         };

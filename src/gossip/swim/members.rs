@@ -1,15 +1,17 @@
 //! The table of nodes: found by name, drawn at random, probed in turn, sorted by when they died;
 //! each in constant or logarithmic time.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
+use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use hashbrown::HashTable;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::suspicion::Suspicion;
-use super::{Name, Node, State};
+use super::{Node, State};
 use crate::gossip::actions::Time;
 
 /// Place of a node in the table; another node may have it once that one is forgotten.
@@ -26,7 +28,7 @@ pub(super) struct Record {
     /// Probes one after the other that it has answered over a stream alone.
     pub(super) streams_only: u8,
     /// Where it was before it moved, if it did.
-    pub(super) before: Option<SocketAddr>,
+    pub(super) before: Option<Box<SocketAddr>>,
     state: State,
     /// When `state` became what it is.
     changed: Time,
@@ -76,7 +78,9 @@ impl Record {
 pub(super) struct Members {
     records: Vec<Option<Record>>,
     free: Vec<Slot>,
-    by_name: HashMap<Name, Slot>,
+    /// Slots by the hash of their names, which only the records hold.
+    by_name: HashTable<Slot>,
+    hasher: RandomState,
     /// Whom gossip may go to, in no order.
     targets: Vec<Slot>,
     /// Whom probes go to, in this order from `cursor` on; the dead stand in it too.
@@ -89,20 +93,29 @@ pub(super) struct Members {
 impl Members {
     /// A table of this node alone.
     pub(super) fn new(own: Node, now: Time) -> Self {
-        let by_name = HashMap::from([(own.name.clone(), OWN)]);
         let mut own = Record::new(own, now);
         own.state = State::Alive;
         own.incarnation = 1;
-        Self {
+        let mut members = Self {
             records: vec![Some(own)],
             free: Vec::new(),
-            by_name,
+            by_name: HashTable::new(),
+            hasher: RandomState::new(),
             targets: Vec::new(),
             ring: Vec::new(),
             cursor: 0,
             gone: BTreeSet::new(),
             suspicions: BTreeSet::new(),
-        }
+        };
+        members.index(OWN);
+        members
+    }
+
+    /// Makes room for exactly `count` more records.
+    pub(super) fn reserve(&mut self, count: usize) {
+        self.records.reserve_exact(count);
+        self.targets.reserve_exact(count);
+        self.ring.reserve_exact(count);
     }
 
     pub(super) fn len(&self) -> usize {
@@ -114,7 +127,10 @@ impl Members {
     }
 
     pub(super) fn find(&self, name: &str) -> Option<Slot> {
-        self.by_name.get(name).copied()
+        let is_it = |slot: &Slot| self.get(*slot).is_some_and(|it| *it.node.name == *name);
+        self.by_name
+            .find(self.hasher.hash_one(name), is_it)
+            .copied()
     }
 
     pub(super) fn get(&self, slot: Slot) -> Option<&Record> {
@@ -145,14 +161,13 @@ impl Members {
 
     /// Takes in a node that is not known yet, as dead, at a random place of the probe order.
     pub(super) fn insert(&mut self, node: Node, now: Time, random: &mut SmallRng) -> Slot {
-        let name = node.name.clone();
         let record = Record::new(node, now);
         let slot = self.free.pop().unwrap_or_else(|| {
             self.records.push(None);
             self.records.len() - 1
         });
         self.records[slot] = Some(record);
-        self.by_name.insert(name, slot);
+        self.index(slot);
         self.gone.insert((now, slot));
         self.ring.push(slot);
         let last = self.ring.len() - 1;
@@ -171,7 +186,10 @@ impl Members {
             return;
         };
         self.gone.remove(&(record.changed, slot));
-        self.by_name.remove(&record.node.name);
+        let hash = self.hasher.hash_one(&*record.node.name);
+        if let Ok(entry) = self.by_name.find_entry(hash, |it| *it == slot) {
+            entry.remove();
+        }
         if let Some(turn) = record.turn {
             self.leave_ring(turn);
         }
@@ -302,6 +320,15 @@ impl Members {
             }
         }
         None
+    }
+
+    /// Lets the record in `slot` be found by its name.
+    fn index(&mut self, slot: Slot) {
+        let hash = |slot: &Slot| {
+            let record = self.records[*slot].as_ref();
+            self.hasher.hash_one(record.map_or("", |it| &it.node.name))
+        };
+        self.by_name.insert_unique(hash(&slot), slot, hash);
     }
 
     fn begin_round(&mut self, random: &mut SmallRng, now: Time, dead_for: Duration) {

@@ -3,10 +3,21 @@
 
 use std::net::SocketAddr;
 
+use rand::RngExt;
+
 use super::delegate::Turn;
 use super::{Delegate, InputError, Node, State, Swim};
-use crate::gossip::actions::Request;
+use crate::gossip::actions::{Request, Time};
 use crate::gossip::wire::{Accusation, Alive, NodeState, PushPull, StreamMessage, Versions};
+
+/// Fewest new nodes between two push/pulls that count as fast growth.
+const GROWTH_MIN: usize = 16;
+/// In a large pool, growth is fast if one of this many nodes is new.
+const GROWTH_SHARE: usize = 8;
+/// Push/pulls that come early after fast growth.
+const EARLY: u32 = 3;
+/// How many times earlier they come: after about 3 s in a LAN pool of 300.
+const EARLY_FACTOR: u32 = 50;
 
 impl Swim {
     /// Appends this side of a push/pull, as the content of a stream. With `nodes` false it offers
@@ -98,10 +109,32 @@ impl Swim {
         Ok(())
     }
 
+    /// Brings the next push/pull forward while the pool grows fast. A packet carries five new nodes,
+    /// so gossip alone takes a minute for hundreds that start together.
+    pub(super) fn catch_up(&mut self, now: Time) {
+        let (nodes, schedule) = (self.len(), &mut self.schedule);
+        if nodes.saturating_sub(schedule.nodes) >= GROWTH_MIN.max(nodes / GROWTH_SHARE) {
+            schedule.early = EARLY;
+        }
+        if schedule.early == 0 {
+            return;
+        }
+        let pause = self.config.push_pull_every(nodes).unwrap_or_default() / EARLY_FACTOR;
+        if let Some(due) = schedule
+            .push_pull
+            .as_mut()
+            .filter(|it| **it > now + pause * 2)
+        {
+            *due = now + pause.mul_f64(self.random.random_range(0.5..1.5));
+        }
+    }
+
     /// Opens a stream for the exchange with somebody.
     pub(super) fn push_pull(&mut self, turn: &mut Turn<'_>) {
         let every = self.config.push_pull_every(self.len());
         self.schedule.push_pull = every.map(|every| turn.now + every);
+        self.schedule.nodes = self.len();
+        self.schedule.early = self.schedule.early.saturating_sub(1);
         self.choose_alive(turn.now, 1, None);
         let chosen = self.buffers.chosen.first();
         if let Some(record) = chosen.and_then(|&slot| self.members.get(slot)) {

@@ -162,6 +162,10 @@ enum Leaving {
 struct Schedule {
     gossip: Time,
     push_pull: Option<Time>,
+    /// Nodes that were known at the last push/pull of this node.
+    nodes: usize,
+    /// Push/pulls that still come early because the pool has grown fast.
+    early: u32,
 }
 
 /// Buffers that are kept, so that answering a ping allocates nothing.
@@ -222,6 +226,8 @@ impl Swim {
             gossip: stagger(config.gossip_interval),
             push_pull: (!config.push_pull_interval.is_zero())
                 .then(|| stagger(config.push_pull_interval)),
+            nodes: 1,
+            early: 0,
         };
         let mut swim = Self {
             members: Members::new(own, now),
@@ -243,6 +249,26 @@ impl Swim {
         // Whom it joins passes it on, but only a few times, and the dead may get those.
         swim.say_alive(0);
         swim
+    }
+
+    /// Takes `nodes` for alive with incarnation 1, and tells nobody: a simulation starts a large pool
+    /// so. Skips names that are known.
+    pub fn assume_alive(&mut self, nodes: &[Node], now: Time) {
+        self.members.reserve(nodes.len());
+        for node in nodes {
+            if self.members.find(&node.name).is_some() {
+                continue;
+            }
+            let slot = self.members.insert(node.clone(), now, &mut self.random);
+            self.members.set_state(slot, State::Alive, now);
+            if let Some(record) = self.members.get_mut(slot) {
+                record.incarnation = 1;
+            }
+        }
+        self.queue.prune(0);
+        self.schedule.nodes = self.len();
+        let every = self.config.push_pull_every(self.len());
+        self.schedule.push_pull = every.map(|every| now + every.mul_f64(self.random.random()));
     }
 
     /// Takes one input; what is to be done is appended to `actions`.
@@ -406,6 +432,7 @@ impl Swim {
             self.schedule.gossip =
                 next(self.schedule.gossip, self.config.gossip_interval, turn.now);
             self.gossip(turn);
+            self.catch_up(turn.now);
         }
         if self.schedule.push_pull.is_some_and(|due| due <= turn.now) {
             self.push_pull(turn);

@@ -144,7 +144,7 @@ impl Swim {
         let moved = record.node.address != node.address;
         let updated = moved || record.node.meta != node.meta;
         if moved {
-            record.before = Some(record.node.address);
+            record.before = Some(Box::new(record.node.address));
         }
         record.incarnation = alive.incarnation;
         record.node = node;
@@ -173,6 +173,7 @@ impl Swim {
             None => {}
         }
         self.troubles.suspicions += 1;
+        self.inquire(turn.now, accusation.node);
         self.tell(slot, &Message::Suspect(*accusation));
         if let Some(record) = self.members.get_mut(slot) {
             record.incarnation = accusation.incarnation;
@@ -181,7 +182,6 @@ impl Swim {
         let from = self.name_of(accusation.from);
         let suspicion = Suspicion::new(turn.now, from, bounds);
         self.members.suspect(slot, suspicion, turn.now);
-        self.inquire(turn.now, accusation.node);
         self.reconsider(turn, slot);
     }
 

@@ -35,7 +35,7 @@ fn member(name: &str, tags: Tags) -> Member {
         name: name.into(),
         address: [10, 0, 0, 1].into(),
         port: 8301,
-        tags,
+        tags: tags.into(),
         status: MemberStatus::Alive,
         versions: [1, 5, 2, 2, 5, 4],
     }

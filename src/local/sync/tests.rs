@@ -99,7 +99,7 @@ fn members(node: &Node) -> Arc<[Member]> {
         name: node.name.to_string(),
         address: [127, 0, 0, 1].into(),
         port: 8301,
-        tags: agent.lan_tags(),
+        tags: agent.lan_tags().into(),
         status: MemberStatus::Alive,
         versions: [1, 5, 2, 2, 5, 4],
     };

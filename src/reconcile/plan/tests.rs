@@ -34,7 +34,7 @@ fn member(name: &str, number: u8, server: bool) -> Member {
         name: name.into(),
         address: [10, 0, 0, number].into(),
         port: 8301,
-        tags: agent.lan_tags(),
+        tags: agent.lan_tags().into(),
         status: MemberStatus::Alive,
         versions: [1, 5, 2, 2, 5, 4],
     }
@@ -50,12 +50,12 @@ fn server(name: &str, number: u8) -> Member {
 
 fn consul_server(name: &str, number: u8) -> Member {
     let mut member = server(name, number);
-    member.tags.remove("impl");
+    std::sync::Arc::make_mut(&mut member.tags).remove("impl");
     member
 }
 
 fn with(mut member: Member, name: &str, value: &str) -> Member {
-    member.tags.insert(name.into(), value.into());
+    std::sync::Arc::make_mut(&mut member.tags).insert(name.into(), value.into());
     member
 }
 
@@ -370,7 +370,7 @@ fn nodes_that_nobody_knows_any_more_go_if_they_were_members() {
 fn only_agents_of_this_datacenter_have_nodes() {
     let mut leader = Leader::new();
     let mut plain = client("p1", 2);
-    plain.tags.clear();
+    std::sync::Arc::make_mut(&mut plain.tags).clear();
     leader.follow(&[
         server("s1", 1),
         plain,

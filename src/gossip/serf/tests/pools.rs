@@ -245,7 +245,7 @@ fn other_tags_get_around() {
     for number in 1..=3 {
         assert_eq!(network.changes(number), [(Change::Updated, name(2))]);
         let members = network.nodes[&address(number)].members();
-        assert_eq!(members[1].tags, tags);
+        assert_eq!(*members[1].tags, tags);
     }
     let long = self::tags(&[("k", &"v".repeat(600))]);
     let refused = network.give(2, Input::SetTags(long));

@@ -313,7 +313,7 @@ fn other_tags_and_another_address_are_told_and_the_same_are_not() {
     bench.event(Event::Updated(&other));
     assert_eq!(bench.changes(), [(Change::Updated, "m".to_owned())]);
     let record = bench.layer.members.get("m").unwrap();
-    assert_eq!(record.tags, tags(&[("role", "db")]));
+    assert_eq!(*record.tags, tags(&[("role", "db")]));
     bench.event(Event::Updated(&node("m", 5)));
     assert!(bench.layer.members.is_address(address(5)));
     assert!(!bench.layer.members.is_address(address(2)));
