@@ -1,5 +1,6 @@
 //! Agents that die: who is answered before gossip has declared them dead.
 
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use herald::clock;
@@ -7,9 +8,13 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use crate::support::cluster::{Server, TestCluster, within};
+use crate::support::network::{Cut, Network};
 
 /// Gossip declares nobody dead within a test.
 const PATIENT: &str = "-hcl=gossip_lan { suspicion_mult = 100 }";
+
+/// The metric that counts doubted nodes.
+const DOUBTED: &str = "herald_catalog_nodes_doubted";
 
 async fn start(group: u8) -> TestCluster {
     let mut cluster = TestCluster::empty(group);
@@ -62,12 +67,11 @@ async fn who_dies_is_out_of_the_answers_before_gossip_knows_and_back_at_once() {
     let explained = server.get("/v1/dns/explain?name=web.service.consul").await;
     let explained = explained.unwrap().to_string();
     assert!(explained.contains("doubted"), "{explained}");
-    let doubted = "herald_catalog_nodes_doubted";
-    assert_eq!(server.figure(doubted).await, Some(1));
+    assert_eq!(server.figure(DOUBTED).await, Some(1));
 
     one.start();
     cluster.all_answer("web", &[one.ip, two.ip]).await;
-    within(async || server.figure(doubted).await == Some(0)).await;
+    within(async || server.figure(DOUBTED).await == Some(0)).await;
 }
 
 #[tokio::test]
@@ -78,10 +82,9 @@ async fn the_only_instance_of_a_service_is_answered_while_its_agent_is_started_a
     cluster.all_answer("web", &[one.ip]).await;
     one.kill();
     let server = &cluster.servers[0];
-    let doubted = "herald_catalog_nodes_doubted";
     within(async || {
         assert_eq!(server.addresses("web").await, [one.ip.to_string()]);
-        server.figure(doubted).await == Some(1)
+        server.figure(DOUBTED).await == Some(1)
     })
     .await;
     let all = nodes(server, "/v1/health/service/web?passing").await;
@@ -89,7 +92,7 @@ async fn the_only_instance_of_a_service_is_answered_while_its_agent_is_started_a
     one.start();
     within(async || {
         assert_eq!(server.addresses("web").await, [one.ip.to_string()]);
-        server.figure(doubted).await == Some(0)
+        server.figure(DOUBTED).await == Some(0)
     })
     .await;
 }
@@ -107,4 +110,107 @@ async fn who_says_nothing_any_more_is_out_of_the_answers_once_most_servers_miss_
     cluster.all_answer("web", &[two.ip]).await;
     one.signal(Signal::SIGCONT);
     cluster.all_answer("web", &[one.ip, two.ip]).await;
+}
+
+/// Starts three servers, and on each further machine a client agent with an instance of `web`.
+async fn site(network: &Network, machines: u8) -> (TestCluster, Vec<Server>) {
+    let cluster = network.cluster_with(3, &[PATIENT]).await;
+    let start = |number| network.start(number, &[PATIENT.to_owned()]);
+    let clients: Vec<_> = (4..=machines).map(start).collect();
+    for client in &clients {
+        register(client, "web").await;
+    }
+    cluster.all_answer("web", &addresses(&clients)).await;
+    (cluster, clients)
+}
+
+fn addresses(agents: &[Server]) -> Vec<Ipv4Addr> {
+    agents.iter().map(|agent| agent.ip).collect()
+}
+
+/// Whether `agent` takes all its members for alive.
+async fn sees_all_alive(agent: &Server) -> bool {
+    let members = agent.get("/v1/agent/members").await.unwrap();
+    members
+        .as_array()
+        .unwrap()
+        .iter()
+        .all(|it| it["Status"] == 1)
+}
+
+#[tokio::test]
+async fn a_machine_whose_packets_are_dropped_leaves_the_answers_and_returns() {
+    let Some(network) = Network::new("vanished", 5) else {
+        return;
+    };
+    let (cluster, clients) = site(&network, 5).await;
+    within(async || clients[1].addresses("web").await.len() == 2).await;
+    network.cut(3, Cut::Off);
+    cluster.all_answer("web", &[clients[1].ip]).await;
+    within(async || clients[1].addresses("web").await.len() == 1).await;
+    assert!(sees_all_alive(&cluster.servers[0]).await);
+    network.heal(3);
+    cluster.all_answer("web", &addresses(&clients)).await;
+}
+
+#[tokio::test]
+async fn a_rack_with_the_leader_leaves_the_answers_but_for_services_that_only_it_has() {
+    let Some(network) = Network::new("rack", 9) else {
+        return;
+    };
+    let (cluster, clients) = site(&network, 9).await;
+    let (rack, others) = clients.split_at(4);
+    for client in rack {
+        register(client, "db").await;
+    }
+    cluster.all_answer("db", &addresses(rack)).await;
+    let leader = cluster.elects().await;
+    let places = [leader, 3, 4, 5, 6];
+    for place in places {
+        network.cut(place, Cut::Off);
+    }
+    for server in [1, 2].map(|step| &cluster.servers[(leader + step) % 3]) {
+        within(async || {
+            assert!(!server.addresses("db").await.is_empty());
+            server.figure(DOUBTED).await == Some(5)
+        })
+        .await;
+        let mut web = server.addresses("web").await;
+        web.sort();
+        assert_eq!(web, [0, 1].map(|place| others[place].ip.to_string()));
+        assert_eq!(server.addresses("db").await.len(), 4);
+    }
+    for place in places {
+        network.heal(place);
+    }
+    cluster.all_answer("web", &addresses(&clients)).await;
+}
+
+#[tokio::test]
+async fn a_server_that_is_cut_off_doubts_nobody_and_keeps_its_answers() {
+    // Cut off from gossip alone, the leader could still write doubts.
+    for cut in [Cut::Off, Cut::Gossip] {
+        let Some(network) = Network::new("lonely", 5) else {
+            return;
+        };
+        let cluster = network.cluster_of(3).await;
+        let clients = [4, 5].map(|number| network.client(number));
+        let leader = cluster.elects().await;
+        let lonely = &cluster.servers[leader];
+        for client in &clients {
+            register(client, "web").await;
+        }
+        cluster.all_answer("web", &addresses(&clients)).await;
+        let logged = lonely.log().len();
+        network.cut(leader, cut);
+        // Every inquiry is over once gossip has declared the four others dead.
+        within(async || {
+            assert_eq!(lonely.addresses("web").await.len(), 2, "{cut:?}");
+            let members = lonely.get("/v1/agent/members").await.unwrap();
+            let members = members.as_array().unwrap().iter();
+            members.filter(|it| it["Status"] == 1).count() == 1
+        })
+        .await;
+        assert!(!lonely.log()[logged..].contains("is doubted"), "{cut:?}");
+    }
 }

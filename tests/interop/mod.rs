@@ -8,6 +8,7 @@ mod agents;
 mod client;
 mod cluster;
 mod consul;
+mod doubt;
 mod pool;
 mod process;
 mod rpc;

@@ -1,0 +1,72 @@
+//! Doubts as agents of Consul and serf see them.
+
+use serde_json::{Value, json};
+
+use super::agents::{Agent as _, HttpAgent, PORT, Role, SerfAgent, sees};
+use super::process::address;
+use crate::support::cluster::within;
+
+/// Third octet of the addresses here.
+const GROUP: u8 = 171;
+
+/// Settings with which gossip declares no member dead within a test.
+fn patient() -> Value {
+    json!({
+        "gossip_lan": {"suspicion_mult": 100},
+        "retry_join": [address(GROUP, 1).to_string()], "retry_interval": "1s"
+    })
+}
+
+async fn consul_client(name: &str, number: u8) -> Option<HttpAgent> {
+    let mut settings = patient();
+    settings["service"] = json!({"name": "web", "port": 80});
+    HttpAgent::consul(name, address(GROUP, number), Role::Client, settings).await
+}
+
+/// Waits until DNS and `?passing` of `agent` have so many instances.
+async fn answers(agent: &HttpAgent, instances: usize) {
+    within(async || agent.ask("web.service.consul A").await.data().len() == instances).await;
+    let rows = agent.get("/v1/health/service/web?passing").await.json();
+    assert_eq!(rows.as_array().unwrap().len(), instances);
+}
+
+/// The node, services and checks of `c1`, with their indexes.
+async fn entries(agent: &HttpAgent) -> [Value; 2] {
+    let node = agent.get("/v1/catalog/node/c1").await.json();
+    [node, agent.get("/v1/health/node/c1").await.json()]
+}
+
+#[tokio::test]
+async fn a_killed_consul_agent_leaves_the_answers_while_members_and_entries_stay() {
+    let server = HttpAgent::herald("h", address(GROUP, 1), Role::Server, patient()).await;
+    let (Some(mut one), Some(two)) = (consul_client("c1", 2).await, consul_client("c2", 3).await)
+    else {
+        return;
+    };
+    // The slowest timers that serf has: a suspect is dead after half a minute.
+    let join = format!("-join={}:{PORT}", server.address);
+    let Some(serf) = SerfAgent::start("s", address(GROUP, 4), &[&join, "-profile=wan"]).await
+    else {
+        return;
+    };
+    answers(&two, 2).await;
+    for name in ["c1", "c2", "s"] {
+        sees(&serf, name, "alive").await;
+        sees(&two, name, "alive").await;
+    }
+    within(async || entries(&two).await[1][0]["CheckID"] == "serfHealth").await;
+    let before = (entries(&two).await, two.statuses().await);
+
+    one.process.kill();
+    answers(&server, 1).await;
+    answers(&two, 1).await;
+    assert_eq!((entries(&two).await, two.statuses().await), before);
+    assert_eq!(serf.statuses().await, before.1);
+
+    one.restart().await;
+    answers(&two, 2).await;
+    assert_eq!((entries(&two).await, two.statuses().await), before);
+    for log in [two.process.log(), serf.process.log()] {
+        assert!(!log.contains("EventMemberFailed"), "{log}");
+    }
+}
