@@ -1,8 +1,10 @@
 //! Pools of membership protocols on a simulated network: thousands of runs of what must hold, a
 //! thousand members that join at once, and what two hundred cost.
 //!
-//!     cargo bench --bench membership            all of it; ends with an error if something fails
+//!     cargo bench --bench membership            these; ends with an error if something fails
 //!     cargo bench --bench membership -- 17      each property with the seed 17, as in a failure
+//!     cargo bench --bench membership -- loss    ten hours with a fifth of all packets lost
+//!     cargo bench --bench membership -- large   10,000 members, of which 1 % die in each minute; 19 GB
 //!     HERALD_BENCH_SMOKE=1                      small and quick
 //!
 //! The time is that of one thread for members and network together.
@@ -13,6 +15,8 @@
 mod network;
 #[path = "membership/properties.rs"]
 mod properties;
+#[path = "membership/scenarios.rs"]
+mod scenarios;
 mod support;
 
 use std::alloc::System;
@@ -23,23 +27,80 @@ use herald::clock;
 use herald::gossip::swim::Config;
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 
-use network::{Network, Traffic};
+use network::{META_OCTETS, Network, Traffic};
 use properties::{Property, Run};
 
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-/// Octets of a member's meta: the tags of an agent take about as many.
-const META_OCTETS: usize = 180;
-
 fn main() -> ExitCode {
+    let small = support::is_smoke();
+    let result = match std::env::args().nth(1).as_deref() {
+        Some("loss") => loss(if small { 10 } else { 100 }),
+        Some("large") => large(if small { 200 } else { 10_000 }),
+        _ => return properties_and_costs(small),
+    };
+    let result = result.inspect_err(|wrong| println!("failed: {wrong}"));
+    ExitCode::from(u8::from(result.is_err()))
+}
+
+/// Counts the living members that a bad network takes out of the answers, with doubts and without.
+fn loss(count: usize) -> Result<(), String> {
+    println!("{count} members, 20 % loss, up to 100 ms each way; for each of ten hours:");
+    for (title, witnesses) in [("gossip alone", false), ("with doubts", true)] {
+        let run = |seed| scenarios::lossy(seed, count, Duration::from_secs(3_600), witnesses);
+        let mut pools: Vec<_> = (0..10).map(run).collect();
+        let each = |figure: fn(&Network) -> usize| pools.iter().map(figure).collect::<Vec<_>>();
+        println!("{title}");
+        println!(
+            "  members that anybody took for dead {:?}",
+            each(|it| it.last_declared_dead.len())
+        );
+        println!(
+            "  doubts {:?}",
+            each(|it| it.doubts.open.len() + it.doubts.ended.len())
+        );
+        println!("  packets in the first hour {}", pools[0].traffic.packets);
+        if witnesses {
+            let times: Result<Vec<_>, _> = pools.iter_mut().map(scenarios::wrong_doubts).collect();
+            show_times("doubted on purpose: back after", times?.concat());
+        }
+    }
+    Ok(())
+}
+
+/// Shows what steady deaths cost a large pool.
+fn large(count: usize) -> Result<(), String> {
+    let (start, minutes) = (clock::monotonic(), 2);
+    let attrition = scenarios::attrition(3, count, minutes)?;
+    println!(
+        "{count} members, 1 % vanish in each of {minutes} minutes: no survivor dead or doubted"
+    );
+    show(
+        count,
+        Duration::from_secs(60) * minutes,
+        attrition.traffic,
+        start.elapsed(),
+    );
+    show_times("doubted after", attrition.doubted_after);
+    show_times("dead to all after", attrition.known_after);
+    Ok(())
+}
+
+fn show_times(title: &str, mut times: Vec<Duration>) {
+    times.sort_unstable();
+    let count = times.len();
+    let [median, most, longest] = [count / 2, count * 99 / 100, count - 1].map(|at| times[at]);
+    println!("  {title}: median {median:.2?}, p99 {most:.2?}, longest {longest:.2?}, of {count}");
+}
+
+fn properties_and_costs(small: bool) -> ExitCode {
     let seed = std::env::args().find_map(|argument| argument.parse().ok());
     let mut failed = false;
     println!(
         "{:50} {:>6} {:>9} {:>9} {:>9} {:>7} {:>7}",
         "property", "runs", "mean", "greatest", "bound", "deaths", "refuted"
     );
-    let small = support::is_smoke();
     for (property, runs) in properties::ALL.into_iter().zip([2_000, 2_000, 500]) {
         let runs = if small { runs / 100 } else { runs };
         let seeds = seed.map_or(0..runs, |seed| seed..seed + 1);
@@ -93,13 +154,7 @@ fn try_property((name, property): Property, seeds: std::ops::Range<u64>) -> bool
 /// All but the first join it within two seconds.
 fn storm(count: usize) -> Result<(), String> {
     let start = clock::monotonic();
-    let mut network = Network::new(1, Config::lan(), count, META_OCTETS);
-    for who in 1..count {
-        let after = network.random_time(Duration::from_secs(2));
-        network.join(who, 0, after);
-    }
-    let step = Duration::from_secs(1);
-    let took = network.run_until(Duration::from_secs(300), step, Network::agrees)?;
+    let (mut network, took) = scenarios::storm(1, count)?;
     println!("\n{count} members join within 2 s: all know all after {took:?}");
     show(count, took, network.traffic, start.elapsed());
     network.run_for(Duration::from_secs(60));

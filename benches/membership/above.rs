@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use herald::gossip::actions::{Actions, Time};
 use herald::gossip::admission::Refusal;
-use herald::gossip::swim::{Delegate, Event, Name, Node, Room, State};
+use herald::gossip::swim::{Delegate, Event, Name, Node, Room, State, Verdict};
 
 /// Octets of a coordinate in an answer to a ping.
 const COORDINATE: [u8; 130] = [1; 130];
@@ -15,6 +15,7 @@ const COORDINATE: [u8; 130] = [1; 130];
 pub(super) struct Above {
     pub(super) failed: BTreeMap<Name, SocketAddr>,
     pub(super) lost: Vec<SocketAddr>,
+    pub(super) verdicts: Vec<Verdict>,
 }
 
 impl Delegate for Above {
@@ -33,6 +34,7 @@ impl Delegate for Above {
                 self.failed.insert(node.name.clone(), node.address);
                 self.lost.push(node.address);
             }
+            Event::Verdict(verdict) => self.verdicts.push(verdict.clone()),
             _ => {}
         }
     }

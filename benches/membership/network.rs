@@ -4,9 +4,11 @@
 
 mod above;
 mod calendar;
+mod doubts;
+mod payload;
 mod views;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -18,6 +20,12 @@ use rand::{RngExt, SeedableRng};
 
 use above::Above;
 use calendar::Calendar;
+use doubts::Doubts;
+pub(crate) use doubts::SERVERS;
+use payload::parts;
+
+/// Octets of a member's meta: the tags of an agent take about as many.
+pub(crate) const META_OCTETS: usize = 180;
 
 /// Time between two attempts to reach a failed member, as the layer above makes them.
 const RECONNECT_EVERY: Duration = Duration::from_secs(30);
@@ -79,6 +87,8 @@ enum Happening {
     Answer(usize, usize, Vec<u8>),
     StreamPing(usize, usize, u32),
     StreamAck(usize, u32),
+    /// The leader looks at the doubts.
+    Review,
 }
 
 /// The pool and its network.
@@ -89,6 +99,9 @@ pub(crate) struct Network {
     pub(crate) traffic: Traffic,
     /// Members taken for dead while they ran and had not been cut off.
     pub(crate) false_deaths: u64,
+    /// When a member was last taken for dead by another.
+    pub(crate) last_declared_dead: BTreeMap<usize, Time>,
+    pub(crate) doubts: Doubts,
     config: Config,
     meta_octets: usize,
     members: Vec<Member>,
@@ -111,7 +124,7 @@ fn index_of(address: SocketAddr) -> usize {
     usize::from(u16::from_be_bytes([high, low]))
 }
 
-fn name_of(index: usize) -> Name {
+pub(crate) fn name_of(index: usize) -> Name {
     format!("node-{index}").into()
 }
 
@@ -124,6 +137,8 @@ impl Network {
             random: SmallRng::seed_from_u64(seed),
             traffic: Traffic::default(),
             false_deaths: 0,
+            last_declared_dead: BTreeMap::new(),
+            doubts: Doubts::default(),
             config,
             meta_octets,
             members: Vec::new(),
@@ -137,6 +152,21 @@ impl Network {
             network.schedule_tick(index);
             let first = network.random_time(RECONNECT_EVERY);
             network.calendar.add(first, Happening::Reconnect(index));
+        }
+        network
+    }
+
+    /// Makes a pool whose members all know each other. They share names and metas, which lets 10,000
+    /// of them fit into memory.
+    pub(crate) fn settled(seed: u64, config: Config, count: usize, meta_octets: usize) -> Self {
+        let mut network = Self::new(seed, config, count, meta_octets);
+        let nodes: Vec<_> = network
+            .members
+            .iter()
+            .map(|it| it.swim.own().clone())
+            .collect();
+        for member in &mut network.members {
+            member.swim.assume_alive(&nodes, Time::ZERO);
         }
         network
     }
@@ -255,6 +285,7 @@ impl Network {
     fn happen(&mut self, what: Happening) {
         match what {
             Happening::Tick(index) => self.tick(index),
+            Happening::Review => self.review(),
             Happening::Resume(index) => self.resume(index),
             Happening::Reconnect(index) => self.reconnect(index),
             Happening::Join(who, through) => self.try_join(who, through),
@@ -370,6 +401,9 @@ impl Network {
             .handle(self.now, input, &mut member.above, &mut actions)
             .expect("everybody may join");
         let lost = std::mem::take(&mut member.above.lost);
+        for verdict in std::mem::take(&mut member.above.verdicts) {
+            self.take_verdict(verdict);
+        }
         self.count_deaths(index, &lost);
         for (to, _, payload) in actions.packets() {
             self.send(index, index_of(to), payload);
@@ -391,6 +425,7 @@ impl Network {
     fn count_deaths(&mut self, of: usize, lost: &[SocketAddr]) {
         for &address in lost {
             let index = index_of(address);
+            self.last_declared_dead.insert(index, self.now);
             let cut =
                 (self.cuts.iter()).any(|&(a, b)| [a, b].contains(&index) || [a, b].contains(&of));
             if self.is_awake(index) && !cut {
@@ -470,20 +505,4 @@ impl Network {
     pub(crate) fn random_time(&mut self, most: Duration) -> Duration {
         most.mul_f64(self.random.random())
     }
-}
-
-/// The messages of a payload: itself, or the parts of a compound.
-fn parts(payload: &[u8]) -> Vec<&[u8]> {
-    if payload.first() != Some(&7) {
-        return vec![payload];
-    }
-    let count = usize::from(payload[1]);
-    let (lengths, mut bodies) = payload[2..].split_at(2 * count);
-    let length = |octets: &[u8]| usize::from(u16::from_be_bytes([octets[0], octets[1]]));
-    let part = |octets: &[u8]| {
-        let (part, rest) = bodies.split_at(length(octets));
-        bodies = rest;
-        part
-    };
-    lengths.chunks(2).map(part).collect()
 }

@@ -1,0 +1,17 @@
+//! Takes the payload of a packet apart.
+
+/// The messages of a payload: itself, or the parts of a compound.
+pub(super) fn parts(payload: &[u8]) -> Vec<&[u8]> {
+    if payload.first() != Some(&7) {
+        return vec![payload];
+    }
+    let count = usize::from(payload[1]);
+    let (lengths, mut bodies) = payload[2..].split_at(2 * count);
+    let length = |octets: &[u8]| usize::from(u16::from_be_bytes([octets[0], octets[1]]));
+    let part = |octets: &[u8]| {
+        let (part, rest) = bodies.split_at(length(octets));
+        bodies = rest;
+        part
+    };
+    lengths.chunks(2).map(part).collect()
+}

@@ -1,0 +1,98 @@
+//! Pools with three servers: on a bad network, and while members die one after the other.
+
+use std::time::Duration;
+
+use herald::gossip::swim::{Config, Verdict};
+use rand::RngExt;
+
+use super::network::{Conditions, META_OCTETS, Network, SERVERS, Traffic, name_of};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// A fifth of all packets is lost; each of the others takes up to 100 ms.
+const LOSSY: Conditions = Conditions {
+    loss: 0.2,
+    repeated: 0.0,
+    delay: (Duration::from_micros(100), Duration::from_millis(100)),
+};
+
+/// Runs a pool on the bad network for `time`. Without `witnesses` only gossip takes members out.
+pub(crate) fn lossy(seed: u64, count: usize, time: Duration, witnesses: bool) -> Network {
+    let mut network = Network::settled(seed, Config::lan(), count, META_OCTETS);
+    network.conditions = LOSSY;
+    if witnesses {
+        network.appoint_witnesses();
+    }
+    network.run_for(time);
+    network
+}
+
+/// Doubts each living client in turn, for no reason. Returns how long each doubt lasted.
+pub(crate) fn wrong_doubts(network: &mut Network) -> Result<Vec<Duration>, String> {
+    for client in SERVERS..network.len() {
+        let (node, reachable) = (name_of(client), false);
+        network.take_verdict(Verdict { node, reachable });
+        network.run_for(SECOND * 2);
+        if !network.doubts.open.is_empty() {
+            return Err(format!("still doubted: {:?}", network.doubts.open));
+        }
+    }
+    Ok(std::mem::take(&mut network.doubts.ended))
+}
+
+/// What members that vanish cost a pool.
+pub(crate) struct Attrition {
+    /// While they vanished.
+    pub(crate) traffic: Traffic,
+    /// For each of them, the time until it was doubted.
+    pub(crate) doubted_after: Vec<Duration>,
+    /// For each of them, the time until the last member took it for dead.
+    pub(crate) known_after: Vec<Duration>,
+}
+
+/// Lets 1 % of `count` members vanish in each minute, evenly spread; then waits until all know.
+///
+/// # Errors
+/// A survivor was doubted or taken for dead, or a death stays unknown.
+pub(crate) fn attrition(seed: u64, count: usize, minutes: u32) -> Result<Attrition, String> {
+    let mut network = Network::settled(seed, Config::lan(), count, META_OCTETS);
+    network.appoint_witnesses();
+    let each_minute = u32::try_from(count / 100).expect("pools are smaller");
+    let mut deaths = Vec::new();
+    while deaths.len() < (each_minute * minutes) as usize {
+        let victim = network.random.random_range(SERVERS..count);
+        if network.is_running(victim) {
+            network.kill(victim);
+            deaths.push((victim, network.now));
+            network.run_for(SECOND * 60 / each_minute);
+        }
+    }
+    let traffic = network.traffic;
+    network.run_until(SECOND * 600, SECOND * 5, Network::knows_the_dead)?;
+    let doubts = &network.doubts;
+    if network.false_deaths > 0 || !doubts.ended.is_empty() || doubts.open.len() != deaths.len() {
+        return Err(format!("{} false deaths, {doubts:?}", network.false_deaths));
+    }
+    let since_death = |time: &dyn Fn(usize) -> Duration| {
+        let times = deaths.iter();
+        times
+            .map(|(victim, death)| time(*victim).saturating_sub(*death))
+            .collect()
+    };
+    Ok(Attrition {
+        traffic,
+        doubted_after: since_death(&|victim| doubts.open[&name_of(victim)]),
+        known_after: since_death(&|victim| network.last_declared_dead[&victim]),
+    })
+}
+
+/// Lets all members join the first within two seconds. Returns the pool once all know all, and when.
+pub(crate) fn storm(seed: u64, count: usize) -> Result<(Network, Duration), String> {
+    let mut network = Network::new(seed, Config::lan(), count, META_OCTETS);
+    for who in 1..count {
+        let after = network.random_time(SECOND * 2);
+        network.join(who, 0, after);
+    }
+    let took = network.run_until(SECOND * 300, SECOND, Network::agrees)?;
+    Ok((network, took))
+}
