@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use anyhow::Result;
 
+use super::servers::Kind;
+
 /// The middle one.
 pub(crate) fn median(figures: &[f64]) -> f64 {
     let mut sorted = figures.to_vec();
@@ -34,6 +36,16 @@ pub(crate) fn spread(times: &[Duration]) -> String {
     format!("{half:.2} ms, {most:.2} ms, {all:.1} ms")
 }
 
+/// Shows the median and the longest of some times, in seconds.
+pub(crate) fn median_and_longest(times: &[Duration]) -> String {
+    let seconds: Vec<_> = times.iter().map(Duration::as_secs_f64).collect();
+    format!(
+        "{:.2} s, {:.2} s",
+        median(&seconds),
+        quantile(times, 1.0) / 1e3
+    )
+}
+
 /// A table under construction.
 pub(crate) struct Table(String);
 
@@ -42,6 +54,22 @@ impl Table {
         let titles: Vec<&str> = titles.into_iter().collect();
         let rule = "---|".repeat(titles.len());
         Self(format!("\n| {} |\n|{rule}\n", titles.join(" | ")))
+    }
+
+    /// Makes a table with a column for each kind, and one for bars.
+    pub(crate) fn of_kinds(title: &str, kinds: &[Kind<'_>]) -> Self {
+        let kinds = kinds.iter().map(|kind| kind.title);
+        Self::new([title].into_iter().chain(kinds).chain(["bar"]))
+    }
+
+    pub(crate) fn row_with_bar(
+        &mut self,
+        title: &str,
+        cells: impl Iterator<Item = String>,
+        bar: &str,
+    ) {
+        let all = [title.to_owned()].into_iter().chain(cells);
+        self.row(&all.chain([bar.to_owned()]).collect::<Vec<_>>());
     }
 
     pub(crate) fn row(&mut self, cells: &[String]) {

@@ -6,7 +6,12 @@
 //!
 //! `kills KILLS HERALD [CONSUL]` kills the leader again and again.
 //!
-//! `deaths DEATHS HERALD [CONSUL]` kills and freezes a client agent, and shows what idle agents take.
+//! `deaths DEATHS HERALD [CONSUL]` kills, freezes and cuts off client agents.
+//!
+//! `idle ROUNDS SECONDS AGENTS HERALD [CONSUL]` shows what idle client agents cost.
+//!
+//! `storm ROUNDS AGENTS HERALD [CONSUL]` starts many client agents at once. These three also measure
+//! the build of herald that the variable `BEFORE` names.
 //!
 //! `clients ROUNDS SECONDS LOAD HERALD` asks a client agent and a server, with `benches/overload`'s
 //! load.
@@ -36,10 +41,12 @@ mod deaths;
 #[path = "../support/disk.rs"]
 mod disk;
 mod figures;
+mod idle;
 mod kills;
 mod registrations;
 mod restart;
 mod servers;
+mod storm;
 mod visible;
 
 fn main() -> Result<()> {
@@ -59,6 +66,15 @@ fn main() -> Result<()> {
 }
 
 async fn carry_out(arguments: &[&str], place: &Place) -> Result<()> {
+    let before = std::env::var("BEFORE").ok().filter(|it| !it.is_empty());
+    let with_before = |programs| {
+        let title = "herald before";
+        let before = before.iter().map(|it| Kind {
+            title,
+            ..Kind::herald(it)
+        });
+        before.chain(beside(programs)).collect::<Vec<_>>()
+    };
     match arguments {
         ["registrations", rounds, seconds, programs @ ..] if !programs.is_empty() => {
             let rounds = rounds.parse().context("ROUNDS")?;
@@ -75,7 +91,24 @@ async fn carry_out(arguments: &[&str], place: &Place) -> Result<()> {
             kills::measure(kills.parse().context("KILLS")?, &kinds, place).await
         }
         ["deaths", deaths, programs @ ..] if !programs.is_empty() => {
-            deaths::measure(deaths.parse().context("DEATHS")?, &beside(programs), place).await
+            let mut kinds = with_before(programs);
+            kinds.extend(programs.get(1).map(|consul| Kind {
+                title: "Consul's agents, herald's servers",
+                foreign_clients: Some(consul),
+                ..Kind::herald(programs[0])
+            }));
+            deaths::measure(deaths.parse().context("DEATHS")?, &kinds, place).await
+        }
+        ["idle", rounds, seconds, agents, programs @ ..] if !programs.is_empty() => {
+            let rounds = rounds.parse().context("ROUNDS")?;
+            let time = Duration::from_secs(seconds.parse().context("SECONDS")?);
+            let agents = agents.parse().context("AGENTS")?;
+            idle::measure(rounds, time, agents, &with_before(programs), place).await
+        }
+        ["storm", rounds, agents, programs @ ..] if !programs.is_empty() => {
+            let rounds = rounds.parse().context("ROUNDS")?;
+            let agents = agents.parse().context("AGENTS")?;
+            storm::measure(rounds, agents, &with_before(programs), place).await
         }
         ["clients", rounds, seconds, load, herald] => {
             let rounds = rounds.parse().context("ROUNDS")?;
@@ -91,6 +124,8 @@ async fn carry_out(arguments: &[&str], place: &Place) -> Result<()> {
              cluster_load visible SAMPLES HERALD [CONSUL]\n       \
              cluster_load kills KILLS HERALD [CONSUL]\n       \
              cluster_load deaths DEATHS HERALD [CONSUL]\n       \
+             cluster_load idle ROUNDS SECONDS AGENTS HERALD [CONSUL]\n       \
+             cluster_load storm ROUNDS AGENTS HERALD [CONSUL]\n       \
              cluster_load clients ROUNDS SECONDS LOAD HERALD\n       \
              cluster_load restart SERVICES HERALD\n       \
              cluster_load disk\n",

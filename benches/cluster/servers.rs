@@ -42,6 +42,8 @@ pub(crate) struct Kind<'a> {
     pub(crate) is_reference: bool,
     /// `performance.raft_multiplier`, where it is not the default.
     pub(crate) multiplier: Option<u8>,
+    /// The reference's program, where its client agents use servers of herald.
+    pub(crate) foreign_clients: Option<&'a str>,
 }
 
 impl<'a> Kind<'a> {
@@ -51,6 +53,7 @@ impl<'a> Kind<'a> {
             program,
             is_reference: false,
             multiplier: None,
+            foreign_clients: None,
         }
     }
 
@@ -60,6 +63,7 @@ impl<'a> Kind<'a> {
             program,
             is_reference: true,
             multiplier: None,
+            foreign_clients: None,
         }
     }
 
@@ -73,7 +77,9 @@ impl<'a> Kind<'a> {
     }
 
     fn settings(&self) -> Value {
-        let mut settings = json!({"limits": {"http_max_conns_per_client": 10_000}});
+        let limits =
+            json!({"http_max_conns_per_client": 10_000, "rpc_max_conns_per_client": 10_000});
+        let mut settings = json!({"limits": limits});
         if let Some(multiplier) = self.multiplier {
             settings["performance"] = json!({"raft_multiplier": multiplier});
         }
@@ -155,6 +161,14 @@ impl Server {
             child.wait()?;
         }
         Ok(())
+    }
+
+    /// Kills agents together: on a busy machine each takes long to end while the others run.
+    pub(crate) fn kill_all(mut agents: Vec<Self>) {
+        for child in agents.iter_mut().filter_map(|agent| agent.child.as_mut()) {
+            // It may have ended already.
+            drop(child.kill());
+        }
     }
 
     pub(crate) fn runs(&self) -> bool {
@@ -293,6 +307,35 @@ impl Cluster {
         }
         cluster.leader().await?;
         Ok(cluster)
+    }
+
+    pub(crate) fn client_name(number: usize) -> String {
+        format!("c{number}")
+    }
+
+    /// Starts client agent `number`, 0 to 2,999, with an instance of each of `services`.
+    pub(crate) fn client(
+        &self,
+        kind: &Kind<'_>,
+        number: usize,
+        services: &[String],
+        place: &Place,
+    ) -> Result<Server> {
+        // Groups are below 16, so each has the blocks `group`, `group + 16` … for itself.
+        let [_, _, group, _] = self.servers[0].ip.octets();
+        let block = u8::try_from(number / 200 * 16)? + group;
+        let ip = Self::ip(block, 10 + u8::try_from(number % 200)?);
+        let joins = self
+            .servers
+            .iter()
+            .map(|it| format!("-retry-join={}", it.ip));
+        let services = services
+            .iter()
+            .map(|name| format!("-hcl=services = [{{ name = {name:?}, port = 80 }}]"));
+        let mut flags: Vec<_> = joins.chain(services).collect();
+        flags.push("-retry-interval=1s".to_owned());
+        let kind = kind.foreign_clients.map_or(*kind, Kind::consul);
+        Server::spawn(&kind, Self::client_name(number), ip, place, &flags)
     }
 
     /// Starts one for each kind.
