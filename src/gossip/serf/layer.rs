@@ -77,7 +77,7 @@ pub(super) struct Layer {
     /// Members that were forgotten here, and are to be forgotten below.
     pub(super) forgotten: Vec<Name>,
     /// Members whose id another one has now.
-    pub(super) doubted: Vec<Name>,
+    pub(super) challenged: Vec<Name>,
     /// The newest event and query that were heard.
     pub(super) newest_event: LamportTime,
     pub(super) newest_query: LamportTime,
@@ -135,7 +135,7 @@ impl Layer {
             leave: Leave::No,
             declared: false,
             forgotten: Vec::new(),
-            doubted: Vec::new(),
+            challenged: Vec::new(),
             newest_event: remembered.event_clock,
             newest_query: remembered.query_clock,
             kept: [

@@ -45,7 +45,7 @@ impl Layer {
                 None => {}
             }
         }
-        self.doubted.extend(self.members.take_id(&node.name));
+        self.challenged.extend(self.members.take_id(&node.name));
         self.tell(Change::Joined, &node.name, actions);
         self.remember(Memory::Alive(node.name.clone(), node.address), actions);
     }

@@ -99,8 +99,8 @@ impl Serf {
         while let Some(name) = self.layer.forgotten.pop() {
             self.swim.forget(&name);
         }
-        while let Some(name) = self.layer.doubted.pop() {
-            let input = swim::Input::Doubt { node: &name };
+        while let Some(name) = self.layer.challenged.pop() {
+            let input = swim::Input::Challenge { node: &name };
             let asked = self.swim.handle(now, input, &mut self.layer, actions);
             debug_assert!(asked.is_ok(), "only exchanges are refused");
         }

@@ -52,32 +52,35 @@ struct Claim {
 
 /// A node that is asked whether it is still there, though nobody claims its name.
 #[derive(Clone, Debug)]
-struct Doubt {
+struct Challenge {
     name: Name,
     sequence: u32,
     until: Time,
 }
 
-/// All claims, by name and address of the newcomer; and doubts, the oldest first.
+/// All claims, by name and address of the newcomer; and challenges, the oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Claims {
     all: BTreeMap<(Name, SocketAddr), Claim>,
-    doubts: Vec<Doubt>,
+    challenges: Vec<Challenge>,
 }
 
 impl Claims {
     /// When the first known node has been silent for long enough.
     pub(super) fn deadline(&self) -> Option<Time> {
         let waiting = self.all.values().filter_map(|claim| claim.waiting);
-        let doubts = self.doubts.iter().map(|doubt| doubt.until);
-        waiting.map(|(_, until)| until).chain(doubts).min()
+        let challenges = self.challenges.iter().map(|challenge| challenge.until);
+        waiting.map(|(_, until)| until).chain(challenges).min()
     }
 
     /// Gives everybody who is waited for `time` more.
     pub(super) fn postpone(&mut self, time: Duration) {
         let waiting = self.all.values_mut().filter_map(|it| it.waiting.as_mut());
-        let doubts = self.doubts.iter_mut().map(|doubt| &mut doubt.until);
-        for until in waiting.map(|(_, until)| until).chain(doubts) {
+        let challenges = self
+            .challenges
+            .iter_mut()
+            .map(|challenge| &mut challenge.until);
+        for until in waiting.map(|(_, until)| until).chain(challenges) {
             *until += time;
         }
     }
@@ -109,10 +112,11 @@ impl Claims {
         claims.find_map(|(key, claim)| waits(claim).then(|| key.clone()))
     }
 
-    /// Ends the doubt that a ping was sent for; whom it was about.
-    fn end_doubt(&mut self, sequence: u32) -> Option<Name> {
-        let place = (self.doubts.iter()).position(|doubt| doubt.sequence == sequence)?;
-        Some(self.doubts.remove(place).name)
+    /// Ends the challenge that a ping was sent for; whom it was about.
+    fn end_challenge(&mut self, sequence: u32) -> Option<Name> {
+        let place =
+            (self.challenges.iter()).position(|challenge| challenge.sequence == sequence)?;
+        Some(self.challenges.remove(place).name)
     }
 }
 
@@ -167,24 +171,24 @@ impl Swim {
     }
 
     /// Asks a node that is known whether it is still there: another one has its id.
-    pub(super) fn doubt(&mut self, turn: &mut Turn<'_>, name: &str) {
+    pub(super) fn challenge(&mut self, turn: &mut Turn<'_>, name: &str) {
         let known = self.members.by_name(name);
         let Some((slot, record)) = known.filter(|(_, record)| record.is_live()) else {
             return;
         };
-        if slot == OWN || self.claims.doubts.len() >= CLAIMS_MAX {
+        if slot == OWN || self.claims.challenges.len() >= CLAIMS_MAX {
             return;
         }
         let (name, address) = (record.node.name.clone(), record.node.address);
         let sequence = self.probes.next_sequence();
         let until = self.silent_at(turn.now);
         self.ask(turn, (&name, address), sequence, until);
-        let doubt = Doubt {
+        let challenge = Challenge {
             name,
             sequence,
             until,
         };
-        self.claims.doubts.push(doubt);
+        self.claims.challenges.push(challenge);
     }
 
     /// When a node that is asked now has been silent for long enough.
@@ -222,7 +226,7 @@ impl Swim {
     /// A ping was answered that was none of a probe: if it was one because of a claim, the newcomer
     /// stays out, and both sides are told of each other, so that the logs of both name both.
     pub(super) fn known_answered(&mut self, turn: &mut Turn<'_>, sequence: u32) {
-        self.claims.end_doubt(sequence);
+        self.claims.end_challenge(sequence);
         let Some(key) = self.claims.find(sequence) else {
             return;
         };
@@ -261,7 +265,7 @@ impl Swim {
     pub(super) fn known_refused(&mut self, turn: &mut Turn<'_>, sequence: u32) {
         if let Some(key) = self.claims.find(sequence) {
             self.hand_over(turn, &key);
-        } else if let Some(name) = self.claims.end_doubt(sequence) {
+        } else if let Some(name) = self.claims.end_challenge(sequence) {
             self.declare_dead(turn, &name);
         }
     }
@@ -282,9 +286,11 @@ impl Swim {
         }) {
             self.hand_over(turn, &key);
         }
-        while let Some(doubt) = (self.claims.doubts.first()).filter(|it| it.until <= turn.now) {
-            let name = doubt.name.clone();
-            self.claims.doubts.remove(0);
+        while let Some(challenge) =
+            (self.claims.challenges.first()).filter(|it| it.until <= turn.now)
+        {
+            let name = challenge.name.clone();
+            self.claims.challenges.remove(0);
             self.declare_dead(turn, &name);
         }
     }

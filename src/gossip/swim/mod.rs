@@ -120,7 +120,7 @@ pub enum Input<'a> {
         meta: Arc<[u8]>,
     },
     /// Another node has the id of this one, which may be gone.
-    Doubt {
+    Challenge {
         /// Its name.
         node: &'a str,
     },
@@ -298,7 +298,7 @@ impl Swim {
             Input::Exchange { from, remote } => return self.merge(&mut turn, from, &remote),
             Input::Tick => self.tick(&mut turn),
             Input::Update { meta } => return self.update(meta),
-            Input::Doubt { node } => self.doubt(&mut turn, node),
+            Input::Challenge { node } => self.challenge(&mut turn, node),
             Input::Witness(input) => self.witness_input(now, input),
             Input::Leave => self.leave(&mut turn),
         }

@@ -147,13 +147,13 @@ fn a_node_knows_whether_the_others_take_another_one_for_it() {
 #[test]
 fn a_node_whose_id_another_one_has_is_dead_as_soon_as_its_address_refuses() {
     let mut fixture = Fixture::with(&["a", "b"]);
-    fixture.handle(Input::Doubt { node: "a" }).unwrap();
+    fixture.handle(Input::Challenge { node: "a" }).unwrap();
     let (to, sequence) = fixture.question().unwrap();
     assert_eq!(to, address_of("a"));
     fixture.handle(Input::StreamRefused { sequence }).unwrap();
     assert_eq!(fixture.state("a"), Some((State::Dead, 1)));
     // One that answers stays.
-    fixture.handle(Input::Doubt { node: "b" }).unwrap();
+    fixture.handle(Input::Challenge { node: "b" }).unwrap();
     let (_, sequence) = fixture.question().unwrap();
     fixture.handle(Input::StreamAck { sequence }).unwrap();
     fixture.now += Duration::from_secs(2);
