@@ -4,6 +4,8 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
+use memmap2::MmapMut;
+
 use super::socket::Local;
 
 /// Datagrams moved by one system call.
@@ -57,7 +59,8 @@ pub(crate) struct Slot {
 /// nothing.
 #[derive(Debug)]
 pub(crate) struct Batch {
-    octets: Vec<u8>,
+    /// Mapped, not allocated: the allocator may clear, and so touch, all 2 MiB.
+    octets: MmapMut,
     slots: [Slot; SLOTS],
     filled: usize,
 }
@@ -75,8 +78,12 @@ impl Slot {
 impl Batch {
     /// An empty batch.
     pub(crate) fn new() -> Self {
+        let octets = MmapMut::map_anon(SLOTS * STRIDE).expect("memory for a batch is available");
+        // One huge page would make all of it resident. A kernel without them refuses the advice.
+        #[cfg(target_os = "linux")]
+        drop(octets.advise(memmap2::Advice::NoHugePage));
         Self {
-            octets: vec![0; SLOTS * STRIDE],
+            octets,
             slots: [Slot::EMPTY; SLOTS],
             filled: 0,
         }

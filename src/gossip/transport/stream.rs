@@ -18,7 +18,7 @@ use crate::gossip::keyring::Keyring;
 use crate::gossip::wire::{Assembler, Dropped, Settings, StreamMessage, seal_stream};
 
 /// Octets that one read takes at most.
-const READ_OCTETS: usize = 64 * 1_024;
+const READ_OCTETS: usize = 8 * 1_024;
 
 /// Octets of messages that arrive or wait to be taken in, unwrapped, over all streams of a pool: a
 /// few members may send the largest there can be, but 128 strangers together cannot take the memory
