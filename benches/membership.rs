@@ -53,6 +53,10 @@ fn loss(count: usize) -> Result<(), String> {
         let each = |figure: fn(&Network) -> usize| pools.iter().map(figure).collect::<Vec<_>>();
         println!("{title}");
         println!(
+            "  members that the leader took for dead {:?}",
+            each(|it| it.false_deaths_at_leader)
+        );
+        println!(
             "  members that anybody took for dead {:?}",
             each(|it| it.last_declared_dead.len())
         );

@@ -99,6 +99,8 @@ pub(crate) struct Network {
     pub(crate) traffic: Traffic,
     /// Members taken for dead while they ran and had not been cut off.
     pub(crate) false_deaths: u64,
+    /// Those of them at the first member. As the leader it takes them out of the answers.
+    pub(crate) false_deaths_at_leader: usize,
     /// When a member was last taken for dead by another.
     pub(crate) last_declared_dead: BTreeMap<usize, Time>,
     pub(crate) doubts: Doubts,
@@ -137,6 +139,7 @@ impl Network {
             random: SmallRng::seed_from_u64(seed),
             traffic: Traffic::default(),
             false_deaths: 0,
+            false_deaths_at_leader: 0,
             last_declared_dead: BTreeMap::new(),
             doubts: Doubts::default(),
             config,
@@ -430,6 +433,7 @@ impl Network {
                 (self.cuts.iter()).any(|&(a, b)| [a, b].contains(&index) || [a, b].contains(&of));
             if self.is_awake(index) && !cut {
                 self.false_deaths += 1;
+                self.false_deaths_at_leader += usize::from(of == 0);
             }
         }
     }
