@@ -34,6 +34,7 @@ mod members;
 mod names;
 mod python;
 mod real_dns_clients;
+mod recorded;
 mod replays;
 mod simulation;
 mod support;

@@ -84,7 +84,9 @@ impl Server {
             behind: Vec::new(),
             variables: Vec::new(),
             life: Arc::default(),
-            program: PathBuf::from(env!("CARGO_BIN_EXE_herald")),
+            program: std::env::var_os("HERALD_RECORD")
+                .unwrap_or_else(|| env!("CARGO_BIN_EXE_herald").into())
+                .into(),
             arguments: arguments.to_vec(),
             child: None,
         }
