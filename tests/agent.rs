@@ -470,6 +470,15 @@ mod itself {
     }
 
     #[tokio::test]
+    async fn checks_that_the_agent_runs_count_as_monitors() {
+        let node = Node::start().await;
+        node.register(json!({"Name": "web", "Check": {"TCP": "127.0.0.1:1", "Interval": "1h"}}))
+            .await;
+        let reply = node.get("/v1/agent/self").await.json();
+        assert_eq!(reply["Stats"]["agent"]["check_monitors"], "1");
+    }
+
+    #[tokio::test]
     async fn members_are_listed_by_pool() {
         let node = Node::start().await;
         let members = node.get("/v1/agent/members?segment=_all").await.json();

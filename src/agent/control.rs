@@ -19,7 +19,6 @@ use crate::directory::Directory;
 use crate::dns;
 use crate::gossip::membership::Membership;
 use crate::gossip::pool::Pool;
-use crate::local::{Local, LocalCheck, Mechanism};
 use crate::log::Monitor;
 use crate::raft::{Change, Raft, Role, Status};
 use crate::types::{Member, NodeId};
@@ -32,7 +31,6 @@ pub(super) struct AgentControl {
     data_dir: Option<PathBuf>,
     directory: Directory,
     raft: Option<Raft>,
-    local: Local,
     dns: Option<dns::Handle>,
     monitor: Monitor,
     steering: Steering,
@@ -50,7 +48,6 @@ impl AgentControl {
     pub(super) fn new(
         config: &Config,
         (directory, raft): (Directory, Option<Raft>),
-        local: Local,
         dns: Option<dns::Handle>,
         monitor: Monitor,
         steering: Steering,
@@ -62,7 +59,6 @@ impl AgentControl {
             data_dir: identity.data_dir.clone(),
             directory,
             raft,
-            local,
             dns,
             monitor,
             steering,
@@ -102,7 +98,6 @@ impl Control for AgentControl {
 
     fn statistics(&self) -> BTreeMap<String, BTreeMap<String, String>> {
         let groups = [
-            ("agent", self.registered()),
             (
                 "build",
                 group([
@@ -169,20 +164,6 @@ fn group<const N: usize>(figures: [(&str, String); N]) -> Group {
 }
 
 impl AgentControl {
-    /// What is registered at this agent.
-    fn registered(&self) -> Group {
-        let state = self.local.state();
-        let ttl =
-            |check: &&Arc<LocalCheck>| matches!(check.definition.mechanism, Mechanism::Ttl(_));
-        let (checks, ttls) = (state.checks().count(), state.checks().filter(ttl).count());
-        group([
-            ("check_monitors", (checks - ttls).to_string()),
-            ("check_ttls", ttls.to_string()),
-            ("checks", checks.to_string()),
-            ("services", state.services().count().to_string()),
-        ])
-    }
-
     /// Its place in the cluster.
     fn cluster(&self) -> Group {
         let leader = self.directory.leader();

@@ -316,7 +316,6 @@ async fn start_parts(
     let control: Arc<dyn Control> = Arc::new(control::AgentControl::new(
         config,
         (directory.clone(), raft.clone()),
-        local.clone(),
         dns.clone(),
         log.monitor,
         control::Steering {

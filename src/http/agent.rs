@@ -120,11 +120,13 @@ fn counts(api: &Shared) -> [(&'static str, usize); 4] {
     let state = api.local.state();
     let ttls = state
         .checks()
-        .filter(|local| matches!(local.definition.mechanism, Mechanism::Ttl(_)));
+        .filter(|local| matches!(local.definition.mechanism, Mechanism::Ttl(_)))
+        .count();
+    let checks = state.checks().count();
     [
-        ("check_monitors", 0), // no program is run yet
-        ("check_ttls", ttls.count()),
-        ("checks", state.checks().count()),
+        ("check_monitors", checks - ttls),
+        ("check_ttls", ttls),
+        ("checks", checks),
         ("services", state.services().count()),
     ]
 }
