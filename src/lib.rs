@@ -5,6 +5,7 @@
 
 pub mod activation;
 pub mod agent;
+pub mod api;
 pub mod catalog;
 pub mod cli;
 pub mod client;
@@ -12,19 +13,18 @@ pub mod clients;
 pub mod clock;
 pub mod config;
 pub mod control;
-pub mod directory;
 pub mod dns;
 pub mod events;
 pub mod filter;
 pub mod gossip;
 pub mod health;
 pub mod http;
+pub mod leader;
 pub mod local;
 pub mod log;
 pub mod metrics;
 pub mod msgpack;
 pub mod raft;
-pub mod reconcile;
 pub mod rpc;
 pub mod task;
 pub mod types;

@@ -4,9 +4,9 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use crate::api::{Api, Servers, Views};
 use crate::catalog::open_client;
 use crate::config::Config;
-use crate::directory::{Directory, Servers, Views};
 use crate::dns::Freshness;
 use crate::gossip::membership::Membership;
 use crate::gossip::pool::Pool;
@@ -18,23 +18,23 @@ use crate::types::{Datacenter, Member, MemberStatus};
 
 /// Shared state behind the servers that the LAN pool knows, now and later, with the views that feed
 /// DNS. Herald's servers and others are asked alike.
-pub(super) fn open_directory(
+pub(super) fn open_api(
     config: &Config,
     membership: &Membership,
     freshness: &Arc<Freshness>,
     metrics: &Metrics,
     tasks: &Tasks,
-) -> (Directory, Option<Views>) {
+) -> (Api, Option<Views>) {
     let servers = Servers::new(&config.calls, metrics, tasks);
     servers.keep_spread(tasks);
     let (writer, reader) = open_client();
-    let directory = Directory::through(config.directory.clone(), reader, servers.clone());
+    let api = Api::through(config.api.clone(), reader, servers.clone());
     let freshness = Arc::clone(freshness);
     let heard = move |ago| {
         freshness.heard(ago);
         freshness.set_loaded();
     };
-    let views = directory.start_views(writer, heard, metrics, tasks);
+    let views = api.start_views(writer, heard, metrics, tasks);
     let woken = views.clone();
     let datacenter = config.identity.datacenter.clone();
     follow(&membership.lan, datacenter, tasks, move |found| {
@@ -49,8 +49,8 @@ pub(super) fn open_directory(
         }
     });
     let node = config.identity.node.clone();
-    directory.report_location(node, membership.lan.clone(), tasks);
-    (directory, views)
+    api.report_location(node, membership.lan.clone(), tasks);
+    (api, views)
 }
 
 /// Has the services of this node told to servers that come: they may know nothing of it.

@@ -10,12 +10,12 @@ use serde_json::Value;
 use super::leave::Leaver;
 use super::reload::Reloader;
 use super::{REVISION, VERSION, machine};
+use crate::api::Api;
 use crate::clock::{self, Utc};
 use crate::config::Config;
 use crate::control::{
     ClusterServer, Control, Description, Leaving, Reloading, RemoveError, Removing,
 };
-use crate::directory::Directory;
 use crate::dns;
 use crate::gossip::membership::Membership;
 use crate::gossip::pool::Pool;
@@ -29,7 +29,7 @@ pub(super) struct AgentControl {
     description: Description,
     bootstrap: bool,
     data_dir: Option<PathBuf>,
-    directory: Directory,
+    api: Api,
     raft: Option<Raft>,
     dns: Option<dns::Handle>,
     monitor: Monitor,
@@ -47,7 +47,7 @@ pub(super) struct Steering {
 impl AgentControl {
     pub(super) fn new(
         config: &Config,
-        (directory, raft): (Directory, Option<Raft>),
+        (api, raft): (Api, Option<Raft>),
         dns: Option<dns::Handle>,
         monitor: Monitor,
         steering: Steering,
@@ -57,7 +57,7 @@ impl AgentControl {
             description: describe(config),
             bootstrap: identity.bootstrap,
             data_dir: identity.data_dir.clone(),
-            directory,
+            api,
             raft,
             dns,
             monitor,
@@ -166,10 +166,9 @@ fn group<const N: usize>(figures: [(&str, String); N]) -> Group {
 impl AgentControl {
     /// Its place in the cluster.
     fn cluster(&self) -> Group {
-        let leader = self.directory.leader();
-        let (Ok(leader), Ok(datacenters)) = (leader, self.directory.datacenters(self.pool(true)))
-        else {
-            let servers = self.directory.known_servers().unwrap_or(0);
+        let leader = self.api.leader();
+        let (Ok(leader), Ok(datacenters)) = (leader, self.api.datacenters(self.pool(true))) else {
+            let servers = self.api.known_servers().unwrap_or(0);
             return group([
                 ("acl", "disabled".to_owned()),
                 ("known_servers", servers.to_string()),

@@ -4,25 +4,20 @@
 use std::sync::Arc;
 
 use super::reload::Reloader;
-use crate::directory::Directory;
+use crate::api::Api;
 use crate::gossip::membership::Membership;
 use crate::task::Tasks;
 
 /// Follows the servers of all datacenters; nothing where this agent is not among them.
-pub(super) fn follow(
-    reloader: &Arc<Reloader>,
-    directory: &Directory,
-    membership: &Membership,
-    tasks: &Tasks,
-) {
+pub(super) fn follow(reloader: &Arc<Reloader>, api: &Api, membership: &Membership, tasks: &Tasks) {
     let Some(wan) = membership.wan.clone() else {
         return;
     };
-    let (reloader, directory) = (Arc::clone(reloader), directory.clone());
+    let (reloader, api) = (Arc::clone(reloader), api.clone());
     tasks.spawn(async move {
         let mut changed = wan.members_changed();
         loop {
-            if let Ok(known) = directory.datacenters(Some(&wan)) {
+            if let Ok(known) = api.datacenters(Some(&wan)) {
                 // The local one is first.
                 let mut others: Vec<_> = known.into_iter().skip(1).collect();
                 // Their order by distance is nothing to DNS.

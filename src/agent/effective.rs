@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 
 use super::VERSION;
 use crate::config::{self, Config};
-use crate::http::duration;
+use crate::types::duration;
 
 /// The configuration in force, under the names that the reference shows. No secrets.
 pub(super) fn effective(config: &Config) -> Value {
@@ -53,14 +53,14 @@ pub(super) fn effective(config: &Config) -> Value {
         "DNSPort": config.dns.as_ref().map_or(-1, |dns| i32::from(dns.port)),
         "DNSUDPAnswerLimit": answers.udp_answer_limit,
         "Datacenter": identity.datacenter.as_str(),
-        "DefaultQueryTime": duration::format(config.directory.wait_default),
+        "DefaultQueryTime": duration::format(config.api.wait_default),
         "DevMode": identity.development,
         "EnableUI": config.http.ui,
         "HTTPAddrs": texts(&config.http.listen),
         "HTTPMaxConnsPerClient": config.http.client_connections_max,
         "LeaveDrainTime": duration::format(config.leave.drain),
         "LogLevel": config.log.level.as_str(),
-        "MaxQueryTime": duration::format(config.directory.wait_max),
+        "MaxQueryTime": duration::format(config.api.wait_max),
         "NodeID": identity.node_id.to_string(),
         "NodeMeta": meta,
         "NodeName": identity.node.as_str(),

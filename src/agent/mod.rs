@@ -36,10 +36,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::api::Api;
+use crate::api::methods::Methods;
 use crate::config::{Config, NodeIdFileError};
 use crate::control::{Control, Leaving, Reloading};
-use crate::directory::Directory;
-use crate::directory::methods::Methods;
 use crate::gossip::membership::Membership;
 use crate::gossip::pool::Pool;
 use crate::local::{Local, NodeCount};
@@ -284,7 +284,7 @@ async fn start_parts(
     let membership = start_pools(config, &metrics, &layers.back).await?;
     let ending = leave::Ending::new();
     let opened = shared::open(config, server, &membership, &metrics, layers).await?;
-    let (directory, raft) = (opened.directory, opened.raft);
+    let (api, raft) = (opened.api, opened.raft);
     let seat = servers::seat(config, raft.as_ref());
     let leaver = leave::Leaver::new(
         membership.clone(),
@@ -293,7 +293,7 @@ async fn start_parts(
         layers.back.clone(),
     );
     let (lan, middle) = (&membership.lan, &layers.middle);
-    let local = (registrations, directory.clone());
+    let local = (registrations, api.clone());
     let local = start_local(config, lan, local, &metrics, middle).await?;
     if let Some(raft) = &raft {
         // Only now, or DNS would say that services of this node do not exist.
@@ -305,7 +305,7 @@ async fn start_parts(
     let parts = reload::Parts {
         local: local.clone(),
         answers: started.map(|started| started.answers),
-        capacity: Arc::clone(directory.capacity()),
+        capacity: Arc::clone(api.capacity()),
         rpc_connections_of_client_max: listener
             .as_ref()
             .map(rpc::Listener::connections_of_client_max),
@@ -315,7 +315,7 @@ async fn start_parts(
     let reloader = Arc::new(reload::Reloader::new(config, parts));
     let control: Arc<dyn Control> = Arc::new(control::AgentControl::new(
         config,
-        (directory.clone(), raft.clone()),
+        (api.clone(), raft.clone()),
         dns.clone(),
         log.monitor,
         control::Steering {
@@ -324,14 +324,14 @@ async fn start_parts(
             reloader: Arc::clone(&reloader),
         },
     ));
-    datacenters::follow(&reloader, &directory, &membership, &layers.middle);
+    datacenters::follow(&reloader, &api, &membership, &layers.middle);
     networks::follow(&reloader, &layers.middle);
     let events = events::start(membership.lan.events(), local.clone(), &layers.middle);
-    let methods = Methods::new(directory.clone(), membership.clone(), LARGE_ANSWERS_MAX);
+    let methods = Methods::new(api.clone(), membership.clone(), LARGE_ANSWERS_MAX);
     let handlers = handlers(methods, raft.as_ref());
-    let reader = directory.reader().clone();
+    let reader = api.reader().clone();
     let dependencies = http::Dependencies {
-        directory,
+        api,
         control,
         local: local.clone(),
         explainer,
@@ -384,7 +384,7 @@ fn prepare(config: &Config) -> Result<(Config, Option<rpc::Listener>), StartErro
     if let Some(listener) = &listener {
         let port = listener.address().port();
         config.identity.server_address.set_port(port);
-        config.directory.address.set_port(port);
+        config.api.address.set_port(port);
         config.raft.peer.address.set_port(port);
     }
     Ok((config, listener))
@@ -394,7 +394,7 @@ fn prepare(config: &Config) -> Result<(Config, Option<rpc::Listener>), StartErro
 async fn start_local(
     config: &Config,
     lan: &Pool,
-    (registrations, directory): (local::Storage, Directory),
+    (registrations, api): (local::Storage, Api),
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Result<Local, StartError> {
@@ -405,7 +405,7 @@ async fn start_local(
         let alive = members.iter();
         alive.filter(|it| it.status == MemberStatus::Alive).count()
     });
-    let local = local::start_on(registrations, own, directory, metrics, tasks)?;
+    let local = local::start_on(registrations, own, api, metrics, tasks)?;
     elections::follow(lan, &local, tasks);
     if !config.identity.server {
         client::tell_servers(config, lan, &local, tasks);

@@ -8,15 +8,15 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::leave::Seat;
+use crate::api::Api;
 use crate::catalog::Reader;
 use crate::clock;
 use crate::config::Config;
-use crate::directory::Directory;
 use crate::dns::Freshness;
 use crate::gossip::pool::Pool;
 use crate::gossip::tags;
+use crate::leader::{self, OwnServer};
 use crate::raft::{Peers, Raft, ServerId, Status};
-use crate::reconcile::{self, OwnServer};
 use crate::rpc;
 use crate::task::Tasks;
 use crate::types::{Datacenter, MemberStatus};
@@ -74,7 +74,7 @@ fn own(config: &Config) -> OwnServer {
 pub(super) async fn start(config: &Config, lan: &Pool, raft: &Raft, tasks: &Tasks) {
     let own = own(config);
     let alone = own.bootstrap && !own.joins && !raft.status().is_initialized();
-    reconcile::start_servers(own, lan.clone(), raft, tasks);
+    leader::start_servers(own, lan.clone(), raft, tasks);
     if alone {
         let mut status = raft.status_changed();
         let leads = status.wait_for(|status| status.leads());
@@ -84,18 +84,13 @@ pub(super) async fn start(config: &Config, lan: &Pool, raft: &Raft, tasks: &Task
 }
 
 /// Has writes say only what all servers of the datacenter can apply, as they tell in the pool.
-pub(super) fn follow_kinds(
-    datacenter: Datacenter,
-    lan: &Pool,
-    directory: &Directory,
-    tasks: &Tasks,
-) {
-    let (lan, directory) = (lan.clone(), directory.clone());
+pub(super) fn follow_kinds(datacenter: Datacenter, lan: &Pool, api: &Api, tasks: &Tasks) {
+    let (lan, api) = (lan.clone(), api.clone());
     let mut changed = lan.members_changed();
-    directory.write_up_to(reconcile::newest_kind(&datacenter, &lan.members()));
+    api.write_up_to(leader::newest_kind(&datacenter, &lan.members()));
     tasks.spawn(async move {
         while changed.changed().await.is_ok() {
-            directory.write_up_to(reconcile::newest_kind(&datacenter, &lan.members()));
+            api.write_up_to(leader::newest_kind(&datacenter, &lan.members()));
         }
     });
 }
@@ -108,8 +103,8 @@ pub(super) fn doubt_absent(
     listener: &rpc::Listener,
     tasks: &Tasks,
 ) {
-    let (config, lan) = (config.reconcile.clone(), lan.clone());
-    reconcile::start_doubts(config, lan, reader, raft.clone(), listener.ended(), tasks);
+    let (config, lan) = (config.leader.clone(), lan.clone());
+    leader::start_doubts(config, lan, reader, raft.clone(), listener.ended(), tasks);
 }
 
 /// The server's place in the cluster, which it gives up when it leaves.

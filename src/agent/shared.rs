@@ -3,15 +3,15 @@
 use std::sync::{Arc, OnceLock};
 
 use super::{Layers, StartError, answers, client, elections, servers, streaming};
+use crate::api::{Api, LOCATIONS_PERIOD};
 use crate::config::Config;
-use crate::directory::{Directory, LOCATIONS_PERIOD};
 use crate::gossip::membership::Membership;
 use crate::metrics::Metrics;
-use crate::{catalog, dns, raft, reconcile};
+use crate::{catalog, dns, leader, raft};
 
 /// The way to shared state, and DNS, which answers from it.
 pub(super) struct Opened {
-    pub(super) directory: Directory,
+    pub(super) api: Api,
     /// This server's part in the cluster; `None` on a client agent.
     pub(super) raft: Option<raft::Raft>,
     /// What DNS is told of the state that it answers from.
@@ -24,7 +24,7 @@ pub(super) struct Server {
     writer: catalog::Writer,
     reader: catalog::Reader,
     /// Whom DNS asks for the leader's state.
-    leader: Arc<OnceLock<Directory>>,
+    leader: Arc<OnceLock<Api>>,
     freshness: Arc<dns::Freshness>,
     dns: Option<answers::Started>,
     storage: raft::Storage,
@@ -70,17 +70,16 @@ pub(super) async fn open(
     metrics: &Metrics,
     layers: &Layers,
 ) -> Result<Opened, StartError> {
-    let bounds = config.directory.clone();
+    let bounds = config.api.clone();
     let Some(server) = server else {
         let freshness = Arc::new(dns::Freshness::new());
         let tasks = &layers.middle;
-        let (directory, views) =
-            client::open_directory(config, membership, &freshness, metrics, tasks);
+        let (api, views) = client::open_api(config, membership, &freshness, metrics, tasks);
         let behind = views.map_or(dns::Behind::Nobody, dns::Behind::Servers);
-        let memory = (directory.reader().clone(), Arc::clone(&freshness));
+        let memory = (api.reader().clone(), Arc::clone(&freshness));
         let dns = answers::start(config, memory, behind, metrics, &layers.front).await?;
         return Ok(Opened {
-            directory,
+            api,
             raft: None,
             freshness,
             dns,
@@ -89,23 +88,23 @@ pub(super) async fn open(
     let peers = servers::peers(&membership.lan);
     let (writer, reader) = (server.writer, server.reader);
     let raft = raft::start(server.storage, writer, peers, metrics, &layers.back).await?;
-    let directory = Directory::new(bounds, reader.clone(), raft.clone());
-    let capacity = directory.capacity();
+    let api = Api::new(bounds, reader.clone(), raft.clone());
+    let capacity = api.capacity();
     capacity.set_octets_max(config.catalog_octets_max);
     capacity.show(metrics);
-    server.leader.get_or_init(|| directory.clone());
-    directory.write_locations(LOCATIONS_PERIOD, metrics, &layers.middle);
+    server.leader.get_or_init(|| api.clone());
+    api.write_locations(LOCATIONS_PERIOD, metrics, &layers.middle);
     let node = config.identity.node.clone();
-    directory.report_location(node, membership.lan.clone(), &layers.middle);
-    let (reconciled, lan) = (config.reconcile.clone(), membership.lan.clone());
-    reconcile::start(reconciled, lan, reader, raft.clone(), &layers.middle);
+    api.report_location(node, membership.lan.clone(), &layers.middle);
+    let (reconciled, lan) = (config.leader.clone(), membership.lan.clone());
+    leader::start(reconciled, lan, reader, raft.clone(), &layers.middle);
     servers::start(config, &membership.lan, &raft, &layers.middle).await;
     let datacenter = config.identity.datacenter.clone();
-    servers::follow_kinds(datacenter, &membership.lan, &directory, &layers.middle);
+    servers::follow_kinds(datacenter, &membership.lan, &api, &layers.middle);
     elections::announce(&membership.lan, &raft, &layers.middle);
     streaming::warn(&membership.lan, &layers.middle);
     Ok(Opened {
-        directory,
+        api,
         raft: Some(raft),
         freshness: server.freshness,
         dns: server.dns,

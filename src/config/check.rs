@@ -14,7 +14,7 @@ use super::warnings::warnings;
 use super::{Config, Identity, Leave, Log, advertise, membership, memory, node_id, raft, rpc, tls};
 use crate::log::FileConfig;
 use crate::types::{Datacenter, Meta, NodeId, NodeName};
-use crate::{directory, dns, http, local, reconcile};
+use crate::{api, dns, http, leader, local};
 
 /// Longest wait of a server that leaves for the others to go on without it, as in the reference.
 const LEAVE_DRAIN: Duration = Duration::from_secs(5);
@@ -58,10 +58,10 @@ pub(super) fn check(loaded: Loaded, flags: &Flags) -> Result<Config, ConfigError
         tls,
         raft: raft::config(raw, &identity, calls.tls),
         autopilot: raft::autopilot(raw, &loaded.tree)?,
-        directory: directory(raw, &identity),
+        api: api(raw, &identity),
         catalog_octets_max: catalog_octets_max(raw),
         local: local(raw, &identity),
-        reconcile: reconcile(&identity),
+        leader: leader(&identity),
         dns: dns(raw, &identity),
         http: http(raw, &identity),
         zones_dir: non_empty(raw.zones_dir.as_deref()),
@@ -181,10 +181,10 @@ fn host_name() -> Result<NodeName, Problem> {
     })
 }
 
-fn directory(raw: &Raw, identity: &Identity) -> directory::Config {
+fn api(raw: &Raw, identity: &Identity) -> api::Config {
     let wait_default = raw.default_query_time.map(|span| span.0);
     let wait_max = raw.max_query_time.map(|span| span.0);
-    directory::Config {
+    api::Config {
         datacenter: identity.datacenter.clone(),
         address: identity.server_address,
         wait_default: wait_default.unwrap_or(Duration::from_secs(300)),
@@ -232,8 +232,8 @@ fn own_node(identity: &Identity) -> crate::types::Node {
     )
 }
 
-fn reconcile(identity: &Identity) -> reconcile::Config {
-    reconcile::Config {
+fn leader(identity: &Identity) -> leader::Config {
+    leader::Config {
         node: own_node(identity),
         datacenter: identity.datacenter.clone(),
         interval: Duration::from_secs(60),

@@ -13,8 +13,8 @@ use super::interfaces;
 use super::raw::{Bounded, Parsed, Span, Wanted, expand, from_text};
 use crate::gossip::keyring::{Key, KeyError};
 use crate::gossip::pool;
-use crate::http::duration;
 use crate::types::Network;
+use crate::types::duration;
 
 /// Timing of a pool (`gossip_lan`, `gossip_wan`).
 #[derive(Debug, Default, Deserialize)]

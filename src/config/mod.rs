@@ -40,7 +40,7 @@ use crate::activation::Sockets;
 use crate::log::FileConfig;
 use crate::rpc::{Config as RpcConfig, TlsConfig};
 use crate::types::{Datacenter, Meta, Network, NodeId, NodeName};
-use crate::{directory, dns, http, local, metrics, reconcile};
+use crate::{api, dns, http, leader, local, metrics};
 
 pub use error::{ConfigError, Problem};
 pub use level::{Level, LevelError};
@@ -78,9 +78,9 @@ pub struct Config {
     /// How a server takes part in the log.
     pub raft: crate::raft::Config,
     /// Who votes in the cluster that it leads (`autopilot`).
-    pub autopilot: reconcile::Autopilot,
+    pub autopilot: leader::Autopilot,
     /// Reads and writes of shared state.
-    pub directory: directory::Config,
+    pub api: api::Config,
     /// Octets of memory that the catalog of a server may take; at that, nothing new enters. 0 is no
     /// bound (`limits.catalog_octets_max`). Default: a quarter of what this process may take.
     pub catalog_octets_max: u64,
@@ -89,7 +89,7 @@ pub struct Config {
     /// Those that the files define.
     pub definitions: local::FileDefinitions,
     /// This node's own entry in the catalog.
-    pub reconcile: reconcile::Config,
+    pub leader: leader::Config,
     /// What DNS answers.
     pub answers: dns::Options,
     /// Directory of static zones (`zones_dir`).

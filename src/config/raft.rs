@@ -7,8 +7,8 @@ use super::Identity;
 use super::error::Problem;
 use super::raw::{Bounded, Entries, Raw};
 use super::tree::Node;
+use crate::leader::Autopilot;
 use crate::raft::{Bounds, Compaction, Config, Peer};
-use crate::reconcile::Autopilot;
 use crate::rpc::Tls;
 
 /// Directory of the log below `data_dir`.

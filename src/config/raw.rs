@@ -23,7 +23,7 @@ use super::telemetry::RawTelemetry;
 use super::tls::RawTls;
 use super::{interfaces, template};
 use crate::gossip::keyring::Key;
-use crate::http::duration;
+use crate::types::duration;
 use crate::types::{Datacenter, Meta, NodeId, NodeName};
 
 /// A whole configuration.

@@ -18,10 +18,10 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use prometheus_client::metrics::counter::Counter;
 
+use crate::api::{Presence, Wanted};
 use crate::catalog::Reader;
 use crate::catalog::index::{NodeView, ServiceView};
 use crate::catalog::state::AddressOwner;
-use crate::directory::{Presence, Wanted};
 
 use super::behind::{Known, Lack, Leader};
 use super::cache::{Cache, View};

@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 
 use tokio::time::{Instant, timeout_at};
 
-use crate::directory::{Directory, Presence, Views, WantError, Wanted};
+use crate::api::{Api, Presence, Views, WantError, Wanted};
 
 /// Most things that are asked for one query: names that a name may denote, and those in a chain of
 /// aliases.
@@ -23,7 +23,7 @@ pub enum Behind {
     #[default]
     Nobody,
     /// The leader, by way of the server's directory, once this server takes part in the cluster.
-    Leader(Arc<OnceLock<Directory>>),
+    Leader(Arc<OnceLock<Api>>),
     /// Servers, by way of the client agent's views.
     Servers(Views),
 }
@@ -126,11 +126,11 @@ impl Behind {
 
     async fn catch_up(&self, limit: Instant) -> bool {
         match self {
-            Self::Leader(directory) => {
-                let Some(directory) = directory.get() else {
+            Self::Leader(api) => {
+                let Some(api) = api.get() else {
                     return false;
                 };
-                let caught_up = in_time(limit, directory.catch_up()).await;
+                let caught_up = in_time(limit, api.catch_up()).await;
                 caught_up.is_some_and(|caught_up| caught_up.is_ok())
             }
             Self::Nobody | Self::Servers(_) => false,

@@ -83,19 +83,19 @@ struct ItselfConfig<'a> {
 }
 
 /// `GET /v1/agent/self`: the agent's configuration, member entry, figures and metadata.
-async fn itself(State(api): State<Shared>) -> Response {
-    let description = api.control.description();
-    let members = api.control.members(false);
+async fn itself(State(app): State<Shared>) -> Response {
+    let description = app.control.description();
+    let members = app.control.members(false);
     let own = members
         .iter()
         .find(|member| member.name == description.node.as_str());
-    let node = api.local.node();
-    let configuration = api.control.configuration();
-    let pools = api.membership.as_ref();
+    let node = app.local.node();
+    let configuration = app.control.configuration();
+    let pools = app.membership.as_ref();
     let coordinate = pools.map_or(Coordinate::START, |pools| pools.lan.coordinate());
-    let mut stats = api.control.statistics();
+    let mut stats = app.control.statistics();
     let own_stats = stats.entry("agent".to_owned()).or_default();
-    for (name, count) in counts(&api) {
+    for (name, count) in counts(&app) {
         own_stats.insert(name.to_owned(), count.to_string());
     }
     let shown = Itself {
@@ -116,8 +116,8 @@ async fn itself(State(api): State<Shared>) -> Response {
     Json(shown).into_response()
 }
 
-fn counts(api: &Shared) -> [(&'static str, usize); 4] {
-    let state = api.local.state();
+fn counts(app: &Shared) -> [(&'static str, usize); 4] {
+    let state = app.local.state();
     let ttls = state
         .checks()
         .filter(|local| matches!(local.definition.mechanism, Mechanism::Ttl(_)))
@@ -132,10 +132,10 @@ fn counts(api: &Shared) -> [(&'static str, usize); 4] {
 }
 
 /// `GET /v1/agent/services[?filter=]`: services registered at this agent, by id.
-async fn services(State(api): State<Shared>, query: Query) -> Result<Response, ApiError> {
+async fn services(State(app): State<Shared>, query: Query) -> Result<Response, ApiError> {
     let filter = filter_of(&query, RowKind::Service)?;
-    let state = api.local.state();
-    in_turn_if_costly(&api, filter, move |filter| {
+    let state = app.local.state();
+    in_turn_if_costly(&app, filter, move |filter| {
         let taken = state
             .services()
             .filter(|service| filter.is_none_or(|filter| filter.takes(&ServiceRow(service))));
@@ -148,10 +148,10 @@ async fn services(State(api): State<Shared>, query: Query) -> Result<Response, A
 }
 
 /// `GET /v1/agent/checks[?filter=]`: checks registered at this agent, by id.
-async fn checks(State(api): State<Shared>, query: Query) -> Result<Response, ApiError> {
+async fn checks(State(app): State<Shared>, query: Query) -> Result<Response, ApiError> {
     let filter = filter_of(&query, RowKind::Check)?;
-    let (local, state) = (api.local.clone(), api.local.state());
-    in_turn_if_costly(&api, filter, move |filter| {
+    let (local, state) = (app.local.clone(), app.local.state());
+    in_turn_if_costly(&app, filter, move |filter| {
         let node = local.node_name().as_str();
         let taken = state.checks().filter(|local| {
             let service_name = local.service_name.as_ref();
@@ -173,12 +173,12 @@ async fn checks(State(api): State<Shared>, query: Query) -> Result<Response, Api
 
 /// The answer that `write` makes: where looking at a row takes long, on a thread of its own.
 async fn in_turn_if_costly(
-    api: &Shared,
+    app: &Shared,
     filter: Option<Filter>,
     write: impl FnOnce(Option<&Filter>) -> Response + Send + 'static,
 ) -> Result<Response, ApiError> {
     if filter.as_ref().is_some_and(Filter::is_costly) {
-        return reply::in_turn(&api.large, move || write(filter.as_ref())).await;
+        return reply::in_turn(&app.large, move || write(filter.as_ref())).await;
     }
     Ok(write(filter.as_ref()))
 }
@@ -186,19 +186,19 @@ async fn in_turn_if_costly(
 /// `GET /v1/agent/service/:id[?hash=&wait=]`: one service with the hash of its content; with a hash
 /// it waits until the content has another one.
 async fn service(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     context: RequestContext,
     query: Query,
     Tail(id): Tail,
 ) -> Result<Response, ApiError> {
     let seen = query.get_filled("hash");
-    let deadline = clock::now() + api.directory.wait(&context);
-    let _blocked = seen.map(|_| Blocked::new(&api.counts));
-    let mut changed = api.local.services_changed();
+    let deadline = clock::now() + app.api.wait(&context);
+    let _blocked = seen.map(|_| Blocked::new(&app.counts));
+    let mut changed = app.local.services_changed();
     loop {
         // Marked as seen before the state is read, so that no change falls between.
         changed.mark_unchanged();
-        let state = api.local.state();
+        let state = app.local.state();
         let found = id.parse().ok().and_then(|id| state.service(&id).cloned());
         let Some(service) = found else {
             return Err(ApiError::not_found(format!("unknown service ID: {id}")));
@@ -206,7 +206,7 @@ async fn service(
         let mut shown = AgentService::new(&service);
         let hash = content_hash(&shown)?;
         if seen == Some(&hash) {
-            let stopped = api.stopping.cancelled();
+            let stopped = app.stopping.cancelled();
             let next = tokio::time::timeout_at(deadline, changed.changed());
             let timed_out = tokio::select! {
                 () = stopped => {
@@ -236,20 +236,20 @@ fn content_hash(shown: &AgentService<'_>) -> Result<String, ApiError> {
 
 /// `PUT /v1/agent/service/register[?replace-existing-checks]`.
 async fn register_service(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     caller: Caller,
     query: Query,
     body: Result<Octets, ApiError>,
 ) -> Result<StatusCode, ApiError> {
-    let register = |body| put_service(&api, &query, body);
-    let registered = api
+    let register = |body| put_service(&app, &query, body);
+    let registered = app
         .refusals
         .registration("registration of service", caller, body, register);
     registered.await
 }
 
 async fn put_service(
-    api: &Shared,
+    app: &Shared,
     query: &Query,
     body: ServiceBody,
 ) -> Result<StatusCode, ApiError> {
@@ -258,26 +258,26 @@ async fn put_service(
     let replace = query
         .get("replace-existing-checks")
         .is_some_and(|value| value.is_empty() || parse_bool(value) == Some(true));
-    api.local.register_service(definition, replace).await?;
+    app.local.register_service(definition, replace).await?;
     Ok(StatusCode::OK)
 }
 
 /// `PUT /v1/agent/service/deregister/:id`.
 async fn deregister_service(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     Tail(id): Tail,
 ) -> Result<StatusCode, ApiError> {
     if id.is_empty() {
         return Err(ApiError::bad_request("ServiceID missing"));
     }
     let parsed = id.parse().map_err(|_| UnknownService { id })?;
-    api.local.deregister_service(&parsed).await?;
+    app.local.deregister_service(&parsed).await?;
     Ok(StatusCode::OK)
 }
 
 /// `PUT /v1/agent/service/maintenance/:id?enable=&reason=`.
 async fn service_maintenance(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     query: Query,
     Tail(id): Tail,
 ) -> Result<StatusCode, ApiError> {
@@ -287,7 +287,7 @@ async fn service_maintenance(
     let reason = maintenance_reason(&query)?;
     let unknown = || ApiError::not_found(format!("No service registered with ID {id:?}"));
     let parsed = id.parse().map_err(|_| unknown())?;
-    match api.local.service_maintenance(&parsed, reason).await {
+    match app.local.service_maintenance(&parsed, reason).await {
         Ok(()) => Ok(StatusCode::OK),
         Err(ChangeError::Refused(MaintenanceError::Unknown(_))) => Err(unknown()),
         Err(ChangeError::Refused(MaintenanceError::Id(error))) => {
@@ -298,9 +298,9 @@ async fn service_maintenance(
 }
 
 /// `PUT /v1/agent/maintenance?enable=&reason=`.
-async fn node_maintenance(State(api): State<Shared>, query: Query) -> Result<StatusCode, ApiError> {
+async fn node_maintenance(State(app): State<Shared>, query: Query) -> Result<StatusCode, ApiError> {
     let reason = maintenance_reason(&query)?;
-    match api.local.node_maintenance(reason).await {
+    match app.local.node_maintenance(reason).await {
         Ok(()) => {}
         Err(ChangeError::Keep(error)) => return Err(error.into()),
     }
@@ -311,8 +311,8 @@ async fn node_maintenance(State(api): State<Shared>, query: Query) -> Result<Sta
 ///
 /// # Errors
 /// 500: the configuration is refused, and nothing changed.
-async fn reload(State(api): State<Shared>) -> Result<StatusCode, ApiError> {
-    match api.control.reload().await {
+async fn reload(State(app): State<Shared>) -> Result<StatusCode, ApiError> {
+    match app.control.reload().await {
         Ok(()) => Ok(StatusCode::OK),
         Err(error) => Err(ApiError::internal(error.to_string())),
     }
@@ -335,32 +335,32 @@ fn maintenance_reason(query: &Query) -> Result<Option<&str>, ApiError> {
 
 /// `PUT /v1/agent/check/register`.
 async fn register_check(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     caller: Caller,
     body: Result<Octets, ApiError>,
 ) -> Result<StatusCode, ApiError> {
-    let register = |body| put_check(&api, body);
-    let registered = api
+    let register = |body| put_check(&app, body);
+    let registered = app
         .refusals
         .registration("registration of check", caller, body, register);
     registered.await
 }
 
-async fn put_check(api: &Shared, body: CheckBody) -> Result<StatusCode, ApiError> {
-    api.local.register_check(body.check()?).await?;
+async fn put_check(app: &Shared, body: CheckBody) -> Result<StatusCode, ApiError> {
+    app.local.register_check(body.check()?).await?;
     Ok(StatusCode::OK)
 }
 
 /// `PUT /v1/agent/check/deregister/:id`.
 async fn deregister_check(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     Tail(id): Tail,
 ) -> Result<StatusCode, ApiError> {
     if id.is_empty() {
         return Err(ApiError::bad_request("CheckID missing"));
     }
     let parsed = id.parse().map_err(|_| UnknownCheck { id })?;
-    api.local.deregister_check(&parsed).await?;
+    app.local.deregister_check(&parsed).await?;
     Ok(StatusCode::OK)
 }
 

@@ -20,8 +20,8 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 ///
 /// # Errors
 /// 500: the agent stops.
-async fn host(State(api): State<Shared>) -> Result<Response, ApiError> {
-    let control = api.control.clone();
+async fn host(State(app): State<Shared>) -> Result<Response, ApiError> {
+    let control = app.control.clone();
     // It is read from many files.
     let machine = tokio::task::spawn_blocking(move || control.machine()).await;
     let machine = machine.map_err(|_| ApiError::internal("agent is stopping").retry())?;
@@ -40,8 +40,8 @@ struct Program<'a> {
 }
 
 /// `GET /v1/agent/version`.
-async fn version(State(api): State<Shared>) -> Response {
-    let description = api.control.description();
+async fn version(State(app): State<Shared>) -> Response {
+    let description = app.control.description();
     let shown = Program {
         sha: &description.revision,
         build_date: &description.build_date,

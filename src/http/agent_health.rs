@@ -54,7 +54,7 @@ impl<'a> ServiceHealth<'a> {
 /// `GET /v1/agent/health/service/id/:id`: 200 passing, 429 warning, 503 critical or in
 /// maintenance, 404 unknown. `?format=text` answers one word.
 async fn by_id(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     query: Query,
     headers: HeaderMap,
     Tail(id): Tail,
@@ -63,7 +63,7 @@ async fn by_id(
         return Err(ApiError::bad_request("Bad request: Missing serviceID"));
     }
     let text = wants_text(&query, &headers);
-    let state = api.local.state();
+    let state = app.local.state();
     let service = id.parse().ok().and_then(|id| state.service(&id).cloned());
     let Some(service) = service else {
         let unknown = ServiceHealth {
@@ -75,7 +75,7 @@ async fn by_id(
         return Ok(answer(StatusCode::NOT_FOUND, reason, text, unknown));
     };
     let health = state.health(&service.id);
-    let shown = ServiceHealth::new(&api.local, &state, &service);
+    let shown = ServiceHealth::new(&app.local, &state, &service);
     let word = health.as_str().to_owned();
     Ok(answer(status(health), word, text, shown))
 }
@@ -83,7 +83,7 @@ async fn by_id(
 /// `GET /v1/agent/health/service/name/:name`: the instances of a service, with the status of the
 /// worst of them.
 async fn by_name(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     query: Query,
     headers: HeaderMap,
     Tail(name): Tail,
@@ -92,7 +92,7 @@ async fn by_name(
         return Err(ApiError::bad_request("Bad request: Missing service Name"));
     }
     let text = wants_text(&query, &headers);
-    let state = api.local.state();
+    let state = app.local.state();
     let instances: Vec<_> = state
         .services()
         .filter(|service| service.name.as_str().eq_ignore_ascii_case(&name))
@@ -110,7 +110,7 @@ async fn by_name(
     };
     let shown: Vec<_> = instances
         .into_iter()
-        .map(|service| ServiceHealth::new(&api.local, &state, service))
+        .map(|service| ServiceHealth::new(&app.local, &state, service))
         .collect();
     Ok(answer(status, reason, text, shown))
 }

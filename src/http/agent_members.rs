@@ -4,7 +4,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 
-use crate::directory::several;
+use crate::api::several;
 use crate::gossip::pool::{JoinFailure, Joined, Pool, PoolError, Target};
 use crate::gossip::serf::SerfError;
 
@@ -14,7 +14,7 @@ use super::extract::Tail;
 use super::json::Json;
 use super::query::{Query, cut};
 use super::routes::Routes;
-use super::{Api, Shared};
+use super::{App, Shared};
 
 /// Adds the paths of this group.
 pub(crate) fn routes(routes: Routes) -> Routes {
@@ -30,7 +30,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 ///
 /// # Errors
 /// 400: a segment other than the one that there is.
-async fn members(State(api): State<Shared>, query: Query) -> Result<Response, ApiError> {
+async fn members(State(app): State<Shared>, query: Query) -> Result<Response, ApiError> {
     if let Some(segment) = query.get_filled("segment")
         && segment != "_all"
     {
@@ -40,7 +40,7 @@ async fn members(State(api): State<Shared>, query: Query) -> Result<Response, Ap
         );
         return Err(ApiError::bad_request(text));
     }
-    let members = api.control.members(is_wan(&query));
+    let members = app.control.members(is_wan(&query));
     let shown: Vec<_> = members.iter().map(AgentMember::new).collect();
     let shown = (!shown.is_empty()).then_some(shown);
     Ok(Json(shown).into_response())
@@ -51,7 +51,7 @@ async fn members(State(api): State<Shared>, query: Query) -> Result<Response, Ap
 /// # Errors
 /// 400: no address. 500: it was not reached, or one of both sides refuses; nothing changed.
 async fn join(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     query: Query,
     Tail(address): Tail,
 ) -> Result<StatusCode, ApiError> {
@@ -59,10 +59,10 @@ async fn join(
         return Err(ApiError::bad_request("Missing address to join"));
     }
     let pool = if is_wan(&query) {
-        let wan = api.membership()?.wan.as_ref();
+        let wan = app.membership()?.wan.as_ref();
         wan.ok_or_else(|| ApiError::internal("Must be a server to join WAN cluster"))?
     } else {
-        &api.membership()?.lan
+        &app.membership()?.lan
     };
     // What was said before this agent came is not for it.
     match pool.join(&[address], true).await {
@@ -87,8 +87,8 @@ fn not_joined(failed: &[(Target, JoinFailure)]) -> ApiError {
 ///
 /// # Errors
 /// 500: it could not leave; the agent runs on.
-async fn leave(State(api): State<Shared>) -> Result<StatusCode, ApiError> {
-    match api.control.leave().await {
+async fn leave(State(app): State<Shared>) -> Result<StatusCode, ApiError> {
+    match app.control.leave().await {
         Ok(()) => Ok(StatusCode::OK),
         Err(error) => Err(ApiError::internal(error.to_string())),
     }
@@ -100,15 +100,15 @@ async fn leave(State(api): State<Shared>) -> Result<StatusCode, ApiError> {
 /// # Errors
 /// 500: no such member, or the agent stops; nothing changed.
 async fn force_leave(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     query: Query,
     Tail(node): Tail,
 ) -> Result<StatusCode, ApiError> {
     let prune = query.has("prune");
-    let membership = api.membership()?;
+    let membership = app.membership()?;
     expel(&membership.lan, &node, prune).await?;
     if let Some(wan) = &membership.wan {
-        let name = format!("{node}.{}", api.control.description().datacenter);
+        let name = format!("{node}.{}", app.control.description().datacenter);
         match wan.force_leave(&name, prune).await {
             // Only servers are in it.
             Ok(()) | Err(PoolError::Serf(SerfError::Unknown(_))) => {}
@@ -137,7 +137,7 @@ fn is_wan(query: &Query) -> bool {
     query.get_filled("wan").is_some()
 }
 
-impl Api {
+impl App {
     /// The pools of this agent.
     ///
     /// # Errors

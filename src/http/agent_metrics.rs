@@ -38,7 +38,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// # Errors
 /// 400: another format. 415: Prometheus is off (`telemetry.prometheus_retention_time` of 0).
 async fn metrics(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     query: Query,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
@@ -53,7 +53,7 @@ async fn metrics(
             )));
         }
     };
-    if text && api.prometheus_retention.is_zero() {
+    if text && app.prometheus_retention.is_zero() {
         return Err(ApiError::new(
             StatusCode::UNSUPPORTED_MEDIA_TYPE,
             "Prometheus is not enabled since its retention time is not positive",
@@ -61,7 +61,7 @@ async fn metrics(
     }
     let stops = |_| ApiError::internal("agent is stopping").retry();
     // Some figures are read from files of the system.
-    let figures = api.metrics.clone();
+    let figures = app.metrics.clone();
     if text {
         let write = move || {
             if open {

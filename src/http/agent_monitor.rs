@@ -37,7 +37,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// # Errors
 /// 400: no such level. 429: too many clients listen.
 async fn monitor(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     Extension(Client(client)): Extension<Client>,
     query: Query,
 ) -> Result<Response, ApiError> {
@@ -48,16 +48,16 @@ async fn monitor(
         Format::Plain
     };
     let refuse = |text| ApiError::new(StatusCode::TOO_MANY_REQUESTS, text).retry();
-    let place = api.listeners.enter(client.ip()).map_err(|_| {
+    let place = app.listeners.enter(client.ip()).map_err(|_| {
         refuse(format!(
             "too many of this address listen to the log, at most {OF_ADDRESS_MAX} may"
         ))
     })?;
-    let listener = api.control.monitor().listen(level, format);
+    let listener = app.control.monitor().listen(level, format);
     let lines = Lines {
         listener: listener.map_err(|error| refuse(error.to_string()))?,
         _place: place,
-        stopping: Box::pin(api.stopping.clone().cancelled_owned()),
+        stopping: Box::pin(app.stopping.clone().cancelled_owned()),
     };
     let mut response = Response::new(Body::new(lines));
     response.headers_mut().insert(CONTENT_TYPE, MEDIA_TYPE);

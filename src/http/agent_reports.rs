@@ -25,48 +25,48 @@ pub(super) fn routes(routes: Routes) -> Routes {
 
 /// `PUT /v1/agent/check/pass/:id[?note=]`.
 async fn pass(
-    api: State<Shared>,
+    app: State<Shared>,
     caller: Caller,
     query: Query,
     id: Tail,
 ) -> Result<StatusCode, ApiError> {
-    note(&api, caller, &query, id, Status::Passing).await
+    note(&app, caller, &query, id, Status::Passing).await
 }
 
 /// `PUT /v1/agent/check/warn/:id[?note=]`.
 async fn warn(
-    api: State<Shared>,
+    app: State<Shared>,
     caller: Caller,
     query: Query,
     id: Tail,
 ) -> Result<StatusCode, ApiError> {
-    note(&api, caller, &query, id, Status::Warning).await
+    note(&app, caller, &query, id, Status::Warning).await
 }
 
 /// `PUT /v1/agent/check/fail/:id[?note=]`.
 async fn fail(
-    api: State<Shared>,
+    app: State<Shared>,
     caller: Caller,
     query: Query,
     id: Tail,
 ) -> Result<StatusCode, ApiError> {
-    note(&api, caller, &query, id, Status::Critical).await
+    note(&app, caller, &query, id, Status::Critical).await
 }
 
 async fn note(
-    api: &Shared,
+    app: &Shared,
     caller: Caller,
     query: &Query,
     id: Tail,
     status: Status,
 ) -> Result<StatusCode, ApiError> {
     let output = query.get("note").unwrap_or_default().into();
-    report(api, caller, id, Report { status, output }).await
+    report(app, caller, id, Report { status, output }).await
 }
 
 /// `PUT /v1/agent/check/update/:id`.
 async fn update(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     caller: Caller,
     id: Tail,
     ApiJson(body): ApiJson<UpdateBody>,
@@ -79,11 +79,11 @@ async fn update(
         return Err(ApiError::bad_request(text));
     };
     let output = body.output.into();
-    report(&api, caller, id, Report { status, output }).await
+    report(&app, caller, id, Report { status, output }).await
 }
 
 async fn report(
-    api: &Shared,
+    app: &Shared,
     caller: Caller,
     Tail(id): Tail,
     report: Report,
@@ -92,11 +92,11 @@ async fn report(
         return Err(ApiError::bad_request("CheckID missing"));
     }
     let result = match id.parse() {
-        Ok(parsed) => api.local.report(&parsed, report).await.map_err(Into::into),
+        Ok(parsed) => app.local.report(&parsed, report).await.map_err(Into::into),
         Err(_) => Err(UnknownCheck { id: id.clone() }.into()),
     };
     let result = result.map(|()| StatusCode::OK);
-    api.refusals.watch("report on check", &id, caller, result)
+    app.refusals.watch("report on check", &id, caller, result)
 }
 
 impl From<ReportError> for ApiError {

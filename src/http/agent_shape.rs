@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
-use crate::directory::ServiceExtras;
+use crate::api::ServiceExtras;
 use crate::local::LocalCheck;
 use crate::types::{Member, Service};
 

@@ -7,8 +7,8 @@ use axum::http::{HeaderName, HeaderValue};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
+use crate::api::{DeregistrationDraft, RegistrationDraft, find_node, warn_of_names};
 use crate::catalog::{Deregistration, Instance, NodeEntry, Operation, WatchKey};
-use crate::directory::{DeregistrationDraft, RegistrationDraft, find_node, warn_of_names};
 use crate::filter::{CatalogRow, NodeRow, RowKind, ServiceRow};
 use crate::types::{Consistency, NodeName, RequestContext, SERF_HEALTH, Status};
 
@@ -43,43 +43,43 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 
 /// `PUT /v1/catalog/register`: `true` once the entries are in the catalog.
 async fn register(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     caller: Caller,
     context: RequestContext,
     body: Result<Octets, ApiError>,
 ) -> Result<Json<bool>, ApiError> {
-    let register = |body| put_entries(&api, context, body);
-    let registered = api
+    let register = |body| put_entries(&app, context, body);
+    let registered = app
         .refusals
         .registration("registration of node", caller, body, register);
     registered.await
 }
 
 async fn put_entries(
-    api: &Shared,
+    app: &Shared,
     mut context: RequestContext,
     body: RegistrationDraft,
 ) -> Result<Json<bool>, ApiError> {
     let (datacenter, registration) = body.check()?;
     context.datacenter = datacenter;
-    warn_of_names(&registration, &api.directory.reader().state());
+    warn_of_names(&registration, &app.api.reader().state());
     let operation = Operation::Register(Box::new(registration));
-    api.directory.write(&context, vec![operation]).await?;
+    app.api.write(&context, vec![operation]).await?;
     Ok(Json(true))
 }
 
 /// `PUT /v1/catalog/deregister`: `true`, also where there was nothing to remove. What an agent that
 /// is alive still has, it registers again: the answer names its node.
 async fn deregister(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     mut context: RequestContext,
     ApiJson(body): ApiJson<DeregistrationDraft>,
 ) -> Result<Response, ApiError> {
     let (datacenter, deregistration) = body.check()?;
     context.datacenter = datacenter;
-    let owner = owner(&api, &context, &deregistration).await;
+    let owner = owner(&app, &context, &deregistration).await;
     let operation = Operation::Deregister(deregistration);
-    api.directory.write(&context, vec![operation]).await?;
+    app.api.write(&context, vec![operation]).await?;
     let mut response = Json(true).into_response();
     if let Some(owner) = owner.and_then(|name| HeaderValue::from_str(name.as_str()).ok()) {
         response.headers_mut().insert(OWNER, owner);
@@ -89,7 +89,7 @@ async fn deregister(
 
 /// The node that has what is to be removed, if its agent is alive.
 async fn owner(
-    api: &Shared,
+    app: &Shared,
     context: &RequestContext,
     deregistration: &Deregistration,
 ) -> Option<NodeName> {
@@ -106,7 +106,7 @@ async fn owner(
         WatchKey::NodeChecks(name.clone()),
     ];
     // Without an answer the removal is tried all the same; its own error says what is wrong.
-    let answer = api.directory.read_several(&context, &keys).await.ok()?;
+    let answer = app.api.read_several(&context, &keys).await.ok()?;
     let entry = answer.state.node(name)?;
     let there = match deregistration {
         Deregistration::Node(_) => true,
@@ -122,23 +122,23 @@ async fn owner(
 ///
 /// # Errors
 /// 500: a client agent reaches no server.
-async fn datacenters(State(api): State<Shared>) -> Result<Json<Vec<String>>, ApiError> {
-    let names = api.directory.find_datacenters(api.wan()).await;
+async fn datacenters(State(app): State<Shared>) -> Result<Json<Vec<String>>, ApiError> {
+    let names = app.api.find_datacenters(app.wan()).await;
     let names = names.map_err(ApiError::plain)?;
     Ok(Json(names.iter().map(ToString::to_string).collect()))
 }
 
 /// `GET /v1/catalog/nodes`: all nodes; blocks.
 async fn nodes(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     context: RequestContext,
     query: Query,
 ) -> Result<Response, ApiError> {
     let selection = Selection::of(&query, RowKind::Node)?;
-    let answer = api.read(&context, &WatchKey::Nodes).await?;
-    let answer = api.located(&context, answer, &selection, false).await?;
-    let (datacenter, own) = (api.datacenter_of(&context), api.local.node_name().clone());
-    reply::build(&api, answer, &context, Size::Large, move |state| {
+    let answer = app.read(&context, &WatchKey::Nodes).await?;
+    let answer = app.located(&context, answer, &selection, false).await?;
+    let (datacenter, own) = (app.datacenter_of(&context), app.local.node_name().clone());
+    reply::build(&app, answer, &context, Size::Large, move |state| {
         let rows = || {
             let nodes = state
                 .nodes()
@@ -159,17 +159,17 @@ async fn nodes(
 /// blocks. A filter is one on the rows of `catalog/service`: it leaves the services with a matching
 /// instance, and the tags of those.
 async fn services(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     context: RequestContext,
     query: Query,
 ) -> Result<Response, ApiError> {
     let selection = Selection::of(&query, RowKind::Catalog)?;
     let cached = is_cached(&query, &context)?;
     let keys = selection.keys_of_services();
-    let answer = api.read_several(&context, &keys).await?;
+    let answer = app.read_several(&context, &keys).await?;
     let age = cached.then_some(answer.last_contact);
-    let datacenter = api.datacenter_of(&context);
-    let response = reply::build(&api, answer, &context, Size::Large, move |state| {
+    let datacenter = app.datacenter_of(&context);
+    let response = reply::build(&app, answer, &context, Size::Large, move |state| {
         if selection.looks_at_instances() {
             let found = selection.tags_of_matches(state, &datacenter);
             let rows = || {
@@ -189,7 +189,7 @@ async fn services(
 
 /// `GET /v1/catalog/service/:service`: its instances, in the order of `health/service`; blocks.
 async fn service(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     context: RequestContext,
     query: Query,
     Tail(name): Tail,
@@ -197,16 +197,16 @@ async fn service(
     let selection = Selection::of(&query, RowKind::Catalog)?;
     let cached = is_cached(&query, &context)?;
     let Some(name) = asked_service(&name)? else {
-        let answer = api.read(&context, &WatchKey::Services).await?;
+        let answer = app.read(&context, &WatchKey::Services).await?;
         return Ok(reply::none(&answer, &context));
     };
     let key = WatchKey::ServiceInstances(name.clone());
-    let answer = api.read_selected(&context, &key, &selection).await?;
-    let answer = api.located(&context, answer, &selection, true).await?;
+    let answer = app.read_selected(&context, &key, &selection).await?;
+    let answer = app.located(&context, answer, &selection, true).await?;
     let size = selection.weigh(Size::of_service(&answer.state, &name));
-    let (datacenter, own) = (api.datacenter_of(&context), api.local.node_name().clone());
+    let (datacenter, own) = (app.datacenter_of(&context), app.local.node_name().clone());
     let age = cached.then_some(answer.last_contact);
-    let response = reply::build(&api, answer, &context, size, move |state| {
+    let response = reply::build(&app, answer, &context, size, move |state| {
         let rows = || {
             let rows = instances_of(state, &name)
                 .filter(|(node, instance)| selection.takes_instance(&node.node, instance))
@@ -227,7 +227,7 @@ async fn service(
 
 /// `GET /v1/catalog/connect/:service`: there are no mesh proxies, so the list is empty; blocks.
 async fn connect(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     context: RequestContext,
     query: Query,
     Tail(name): Tail,
@@ -235,7 +235,7 @@ async fn connect(
     Selection::of(&query, RowKind::Catalog)?;
     let name = asked_service(&name)?;
     let key = name.map_or(WatchKey::Services, WatchKey::ServiceInstances);
-    let answer = api.read(&context, &key).await?;
+    let answer = app.read(&context, &key).await?;
     Ok(reply::none(&answer, &context))
 }
 
@@ -249,16 +249,16 @@ struct NodeWith<'a, T> {
 
 /// `GET /v1/catalog/node/:node`: the node and its services by id, or null; blocks.
 async fn node(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     context: RequestContext,
     query: Query,
     Tail(asked): Tail,
 ) -> Result<Response, ApiError> {
     let selection = Selection::of(&query, RowKind::Service)?;
-    let answer = api.read(&context, &node_key(&api, &asked)?).await?;
+    let answer = app.read(&context, &node_key(&app, &asked)?).await?;
     let size = selection.weigh(Size::Small);
-    let datacenter = api.datacenter_of(&context);
-    reply::build(&api, answer, &context, size, move |state| {
+    let datacenter = app.datacenter_of(&context);
+    reply::build(&app, answer, &context, size, move |state| {
         let found = find_node(state, &asked);
         json::to_vec(&found.map(|entry| NodeWith {
             node: Some(NodeShape::new(entry, &datacenter)),
@@ -277,16 +277,16 @@ async fn node(
 
 /// `GET /v1/catalog/node-services/:node`: the node and a list of its services, or nulls; blocks.
 async fn node_services(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     context: RequestContext,
     query: Query,
     Tail(asked): Tail,
 ) -> Result<Response, ApiError> {
     let selection = Selection::of(&query, RowKind::Service)?;
-    let answer = api.read(&context, &node_key(&api, &asked)?).await?;
+    let answer = app.read(&context, &node_key(&app, &asked)?).await?;
     let size = selection.weigh(Size::Small);
-    let datacenter = api.datacenter_of(&context);
-    reply::build(&api, answer, &context, size, move |state| {
+    let datacenter = app.datacenter_of(&context);
+    reply::build(&app, answer, &context, size, move |state| {
         let found = find_node(state, &asked);
         json::to_vec(&NodeWith {
             node: found.map(|entry| NodeShape::new(entry, &datacenter)),
@@ -313,11 +313,11 @@ fn services_on<'a>(
 ///
 /// # Errors
 /// 400: no name at all.
-fn node_key(api: &Shared, asked: &str) -> Result<WatchKey, ApiError> {
+fn node_key(app: &Shared, asked: &str) -> Result<WatchKey, ApiError> {
     if asked.is_empty() {
         return Err(ApiError::bad_request("Missing node name"));
     }
-    let state = api.directory.reader().state();
+    let state = app.api.reader().state();
     let found = find_node(&state, asked).map(|entry| entry.node.name.clone());
     let name = found.or_else(|| asked.parse().ok());
     Ok(name.map_or(WatchKey::Nodes, WatchKey::NodeServices))

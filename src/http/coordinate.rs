@@ -5,8 +5,8 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
+use crate::api::{CoordinateDraft, LocationDraft, LocationError, ServerLocations};
 use crate::catalog::{NodeEntry, WatchKey};
-use crate::directory::{CoordinateDraft, LocationDraft, LocationError, ServerLocations};
 use crate::types::{Coordinate, NodeName, RequestContext};
 
 use super::Shared;
@@ -103,8 +103,8 @@ impl<'a> DatacenterShape<'a> {
 ///
 /// # Errors
 /// 500: a client agent reaches no server.
-async fn datacenters(State(api): State<Shared>) -> Result<Response, ApiError> {
-    let known = api.directory.find_server_locations(api.wan()).await;
+async fn datacenters(State(app): State<Shared>) -> Result<Response, ApiError> {
+    let known = app.api.find_server_locations(app.wan()).await;
     let known = known.map_err(ApiError::plain)?;
     let shown: Vec<_> = known.iter().map(DatacenterShape::new).collect();
     Ok(Json(shown).into_response())
@@ -112,14 +112,14 @@ async fn datacenters(State(api): State<Shared>) -> Result<Response, ApiError> {
 
 /// `GET /v1/coordinate/nodes`: all nodes whose coordinates are known; blocks.
 async fn nodes(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     context: RequestContext,
     query: Query,
 ) -> Result<Response, ApiError> {
     Selection::without_filter(&query)?;
     let nowhere = query.get_filled("segment").is_some();
-    let answer = api.read(&context, &WatchKey::Locations).await?;
-    let response = reply::build(&api, answer, &context, Size::Large, move |state| {
+    let answer = app.read(&context, &WatchKey::Locations).await?;
+    let response = reply::build(&app, answer, &context, Size::Large, move |state| {
         let rows = || {
             let nodes = state.nodes().filter(|_| !nowhere);
             nodes.filter_map(|entry| LocationShape::of(entry))
@@ -131,7 +131,7 @@ async fn nodes(
 
 /// `GET /v1/coordinate/node/:node`: a list of its one coordinate; blocks. 404 if that is not known.
 async fn node(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     context: RequestContext,
     query: Query,
     Tail(name): Tail,
@@ -145,7 +145,7 @@ async fn node(
     let key = name
         .clone()
         .map_or(WatchKey::Locations, WatchKey::NodeLocation);
-    let answer = api.read(&context, &key).await?;
+    let answer = app.read(&context, &key).await?;
     let entry = name.and_then(|name| answer.state.node(&name).cloned());
     let location = entry
         .as_deref()
@@ -155,7 +155,7 @@ async fn node(
         return Ok(StatusCode::NOT_FOUND.into_response());
     };
     let written = json::to_vec(&[location]);
-    let response = reply::build(&api, answer, &context, Size::Small, move |_| written);
+    let response = reply::build(&app, answer, &context, Size::Small, move |_| written);
     Ok(reply::without_consistency(response.await?))
 }
 
@@ -204,13 +204,13 @@ fn read_numbers(fields: &mut Fields) -> Result<CoordinateDraft, FieldError> {
 /// 400: a field is missing or wrong. 429: too many wait. 500: the coordinate does not fit the
 /// others, or a client agent reaches no server.
 async fn update(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     mut context: RequestContext,
     ApiJson(body): ApiJson<LocationDraft>,
 ) -> Result<StatusCode, ApiError> {
     let (datacenter, location) = body.check()?;
     context.datacenter = context.datacenter.or(datacenter);
-    api.directory.tell_location(&context, location).await?;
+    app.api.tell_location(&context, location).await?;
     Ok(StatusCode::OK)
 }
 

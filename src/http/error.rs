@@ -7,9 +7,9 @@ use axum::http::StatusCode;
 use axum::http::header::{CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use axum::response::{IntoResponse, Response};
 
+use crate::api::turns::TurnError;
+use crate::api::{NoServers, ProposeError, ReadError, RemoteError, WriteError};
 use crate::catalog::Refusal;
-use crate::directory::turns::TurnError;
-use crate::directory::{NoServers, ProposeError, ReadError, RemoteError, WriteError};
 
 use super::reply;
 

@@ -7,8 +7,8 @@ use axum::response::{IntoResponse, Response};
 use data_encoding::BASE64;
 use serde::Serialize;
 
+use crate::api::unsent;
 use crate::clock;
-use crate::directory::unsent;
 use crate::events::{Event, EventError};
 use crate::gossip::pool::PoolError;
 use crate::gossip::serf::SerfError;
@@ -68,17 +68,17 @@ impl<'a> Shown<'a> {
 /// 400: no name, a filter that is none, or more than 512 octets. 500: the agent stops. Nothing was
 /// sent.
 async fn fire(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     context: RequestContext,
     query: Query,
     Tail(name): Tail,
     Octets(payload): Octets,
 ) -> Result<Response, ApiError> {
-    api.check_local(&context)?;
+    app.check_local(&context)?;
     let filter = |name| query.get(name).unwrap_or_default();
     let [node, service, tag] = ["node", "service", "tag"].map(filter);
     let event = Event::new(&name, &payload, node, service, tag)?;
-    let fired = event.fire(&api.membership()?.lan).await;
+    let fired = event.fire(&app.membership()?.lan).await;
     fired.map_err(|error| not_fired(&error))?;
     Ok(Json(Shown::new(&event)).into_response())
 }
@@ -89,16 +89,16 @@ async fn fire(
 /// # Errors
 /// 500: the agent stops.
 async fn list(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     context: RequestContext,
     query: Query,
 ) -> Result<Response, ApiError> {
-    api.check_local(&context)?;
+    app.check_local(&context)?;
     let wanted = query.get_filled("name");
-    let deadline = clock::now() + api.directory.wait(&context);
+    let deadline = clock::now() + app.api.wait(&context);
     let waits = context.index.is_some_and(|index| index > Index::ZERO);
-    let _blocked = waits.then(|| Blocked::new(&api.counts));
-    let mut recent = api.events.recent();
+    let _blocked = waits.then(|| Blocked::new(&app.counts));
+    let mut recent = app.events.recent();
     let mut timed_out = false;
     loop {
         let events = recent.borrow_and_update().clone();
@@ -115,7 +115,7 @@ async fn list(
                 }
             };
             tokio::select! {
-                () = api.stopping.cancelled() => {
+                () = app.stopping.cancelled() => {
                     return Err(ApiError::internal("agent is stopping").retry().close());
                 }
                 next = tokio::time::timeout_at(deadline, next) => timed_out = next.is_err(),

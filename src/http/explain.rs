@@ -24,22 +24,22 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// `GET /v1/dns/explain?name=&type=`: the type is A unless given. The agent's own DNS is explained,
 /// whatever its age.
 async fn explain(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     context: RequestContext,
     query: Query,
 ) -> Result<Response, ApiError> {
-    api.check_local(&context)?;
+    app.check_local(&context)?;
     let name = query.get("name").unwrap_or_default();
     let record_type = query.get_filled("type").unwrap_or("A");
     let question = Question::parse(name, record_type)
         .map_err(|error| ApiError::bad_request(format!("query parameter {error}")))?;
-    let explainer = api.explainer.clone().ok_or_else(|| {
+    let explainer = app.explainer.clone().ok_or_else(|| {
         ApiError::not_found(
             "this agent does not answer DNS (ports.dns), so there is nothing to explain",
         )
     })?;
     // A service may have any number of instances, all of which are looked at.
-    let turn = reply::in_turn(&api.large, move || {
+    let turn = reply::in_turn(&app.large, move || {
         let runtime = tokio::runtime::Handle::current();
         runtime.block_on(explainer.explain(&question))
     });

@@ -14,10 +14,10 @@ use crate::types::{Consistency, Index, RequestContext};
 use super::Shared;
 use super::body;
 use super::decode::{DecodeError, decode};
-use super::duration::{self, Span};
 use super::error::ApiError;
 use super::fields::{FieldError, Fields, Unknown, read_body};
 use super::query::{Query, cut};
+use crate::types::duration::{self, Span};
 
 /// Address of the client, put into each request by the server.
 #[derive(Clone, Copy, Debug)]
@@ -94,16 +94,16 @@ impl<S: Send + Sync> FromRequestParts<S> for RequestContext {
 
 impl<T: ApiBody> FromRequest<Shared> for ApiJson<T> {
     type Rejection = ApiError;
-    async fn from_request(request: Request, api: &Shared) -> Result<Self, ApiError> {
-        let octets = body::read(request.into_body(), api.bounds, &api.bodies, &api.counts).await?;
+    async fn from_request(request: Request, app: &Shared) -> Result<Self, ApiError> {
+        let octets = body::read(request.into_body(), app.bounds, &app.bodies, &app.counts).await?;
         decode_body(&octets).map(Self)
     }
 }
 
 impl FromRequest<Shared> for Octets {
     type Rejection = ApiError;
-    async fn from_request(request: Request, api: &Shared) -> Result<Self, ApiError> {
-        let octets = body::read(request.into_body(), api.bounds, &api.bodies, &api.counts).await?;
+    async fn from_request(request: Request, app: &Shared) -> Result<Self, ApiError> {
+        let octets = body::read(request.into_body(), app.bounds, &app.bodies, &app.counts).await?;
         Ok(Self(octets))
     }
 }
@@ -183,7 +183,7 @@ fn index(query: &Query) -> Result<Option<Index>, ApiError> {
     }
 }
 
-/// The wait as asked for; a negative one is the shortest there is. The directory caps it.
+/// The wait as asked for; a negative one is the shortest there is. The API caps it.
 fn wait(query: &Query) -> Result<Option<Duration>, ApiError> {
     let Some(text) = query.get_filled("wait") else {
         return Ok(None);

@@ -3,7 +3,7 @@
 
 use serde_json::{Map, Value};
 
-use crate::directory::{ProxyExtras, ServiceExtras};
+use crate::api::{ProxyExtras, ServiceExtras};
 use crate::types::Rest;
 
 use super::fields::{FieldError, Fields};

@@ -9,9 +9,9 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::decode::Value;
-use super::duration::{self, Span};
 use super::query::{cut, shown};
 use crate::local::LIST_LENGTH_MAX;
+use crate::types::duration::{self, Span};
 use crate::types::{Address, AddressError};
 
 /// What becomes of fields that nobody asked for.

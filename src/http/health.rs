@@ -6,8 +6,8 @@ use axum::extract::State;
 use axum::response::Response;
 use serde::Serialize;
 
+use crate::api::{HealthFilter, by_check, hides_doubted};
 use crate::catalog::{self, CheckEntry, Instance, NodeEntry, WatchKey};
-use crate::directory::{HealthFilter, by_check, hides_doubted};
 use crate::filter::{HealthRow, RowKind, check_row};
 use crate::types::{Datacenter, NodeName, RequestContext, ServiceName, Status};
 
@@ -54,7 +54,7 @@ impl<'a> HealthShape<'a> {
 /// `GET /v1/health/service/:service`: its instances with node and checks; blocks. With `?passing`
 /// those of doubted nodes are left out where others pass.
 async fn service(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     context: RequestContext,
     query: Query,
     Tail(name): Tail,
@@ -62,16 +62,16 @@ async fn service(
     let selection = Selection::of(&query, RowKind::Health)?;
     let cached = is_cached(&query, &context)?;
     let Some(name) = asked_service(&name)? else {
-        let answer = api.read(&context, &WatchKey::Services).await?;
+        let answer = app.read(&context, &WatchKey::Services).await?;
         return Ok(reply::none(&answer, &context));
     };
     let key = WatchKey::ServiceHealth(name.clone());
-    let answer = api.read(&context, &key).await?;
-    let answer = api.located(&context, answer, &selection, true).await?;
+    let answer = app.read(&context, &key).await?;
+    let answer = app.located(&context, answer, &selection, true).await?;
     let size = selection.weigh(Size::of_service(&answer.state, &name));
-    let (datacenter, own) = (api.datacenter_of(&context), api.local.node_name().clone());
+    let (datacenter, own) = (app.datacenter_of(&context), app.local.node_name().clone());
     let age = cached.then_some(answer.last_contact);
-    let response = reply::build(&api, answer, &context, size, move |state| {
+    let response = reply::build(&app, answer, &context, size, move |state| {
         let all = || {
             instances_of(state, &name)
                 .map(|(node, instance)| (&**node, &**instance))
@@ -98,7 +98,7 @@ async fn service(
 
 /// `GET /v1/health/node/:node`: its checks and those of its services; blocks.
 async fn node(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     context: RequestContext,
     query: Query,
     Tail(name): Tail,
@@ -108,14 +108,14 @@ async fn node(
         return Err(ApiError::bad_request("Missing node name"));
     }
     let Ok(name) = name.parse::<NodeName>() else {
-        let answer = api.read(&context, &WatchKey::Nodes).await?;
+        let answer = app.read(&context, &WatchKey::Nodes).await?;
         return Ok(reply::none(&answer, &context));
     };
-    let answer = api
+    let answer = app
         .read(&context, &WatchKey::NodeChecks(name.clone()))
         .await?;
     let size = selection.weigh(Size::Small);
-    reply::build(&api, answer, &context, size, move |state| {
+    reply::build(&app, answer, &context, size, move |state| {
         let rows = || {
             let node = state.node(&name).into_iter();
             node.flat_map(|node| node.checks().map(move |entry| check_on(node, entry)))
@@ -129,22 +129,22 @@ async fn node(
 
 /// `GET /v1/health/checks/:service`: the checks of its instances; blocks.
 async fn checks(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     context: RequestContext,
     query: Query,
     Tail(name): Tail,
 ) -> Result<Response, ApiError> {
     let selection = Selection::of(&query, RowKind::Check)?;
     let Some(name) = asked_service(&name)? else {
-        let answer = api.read(&context, &WatchKey::Services).await?;
+        let answer = app.read(&context, &WatchKey::Services).await?;
         return Ok(reply::none(&answer, &context));
     };
     let key = WatchKey::ServiceChecks(name.clone());
-    let answer = api.read_selected(&context, &key, &selection).await?;
-    let answer = api.located(&context, answer, &selection, true).await?;
+    let answer = app.read_selected(&context, &key, &selection).await?;
+    let answer = app.located(&context, answer, &selection, true).await?;
     let size = selection.weigh(Size::of_service(&answer.state, &name));
-    let own = api.local.node_name().clone();
-    reply::build(&api, answer, &context, size, move |state| {
+    let own = app.local.node_name().clone();
+    reply::build(&app, answer, &context, size, move |state| {
         let rows = || {
             let rows = instances_of(state, &name)
                 .filter(|(node, _)| selection.takes_node(&node.node))
@@ -165,7 +165,7 @@ async fn checks(
 /// `GET /v1/health/state/:state`: the checks in this state, or all for `any`; blocks. There are
 /// none in a state that does not exist.
 async fn state(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     context: RequestContext,
     query: Query,
     Tail(name): Tail,
@@ -176,16 +176,16 @@ async fn state(
         "any" => Ok(None),
         name => name.parse::<Status>().map(Some),
     };
-    let answer = api
+    let answer = app
         .read_selected(&context, &WatchKey::Checks, &selection)
         .await?;
-    let answer = api.located(&context, answer, &selection, true).await?;
+    let answer = app.located(&context, answer, &selection, true).await?;
     let Ok(status) = status else {
         return Ok(reply::none(&answer, &context));
     };
-    let own = api.local.node_name().clone();
+    let own = app.local.node_name().clone();
     reply::build(
-        &api,
+        &app,
         answer,
         &context,
         Size::Large,

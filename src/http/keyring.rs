@@ -8,7 +8,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use serde::Serialize;
 
-use crate::directory::{KeyAsking, PoolKeys, RelayFactorError, mistakes, several};
+use crate::api::{KeyAsking, PoolKeys, RelayFactorError, mistakes, several};
 use crate::gossip::keyring::Key;
 use crate::gossip::serf::KeyOperation;
 
@@ -18,7 +18,7 @@ use super::fields::{FieldError, Fields, Unknown};
 use super::json::Json;
 use super::query::{Query, cut, parse_bool};
 use super::routes::Routes;
-use super::{Api, Shared};
+use super::{App, Shared};
 
 /// Adds the path of this group.
 pub(crate) fn routes(routes: Routes) -> Routes {
@@ -145,8 +145,8 @@ fn out_of_range(error: RelayFactorError) -> ApiError {
 ///
 /// # Errors
 /// 400: a bad parameter. 500: not a server, or not all members answered with their keys.
-async fn list(State(api): State<Shared>, query: Query) -> Result<Response, ApiError> {
-    let answers = api.ask(&KeyOperation::List, asking(&query)?).await?;
+async fn list(State(app): State<Shared>, query: Query) -> Result<Response, ApiError> {
+    let answers = app.ask(&KeyOperation::List, asking(&query)?).await?;
     let shown: Vec<_> = answers.iter().map(PoolShape::new).collect();
     Ok(Json(shown).into_response())
 }
@@ -156,12 +156,12 @@ async fn list(State(api): State<Shared>, query: Query) -> Result<Response, ApiEr
 /// # Errors
 /// 400: no key. 500: not a server, or not all members did it; others may have.
 async fn install(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     query: Query,
     ApiJson(body): ApiJson<KeyBody>,
 ) -> Result<StatusCode, ApiError> {
     let operation = KeyOperation::Install(body.check()?);
-    api.change(&operation, &query).await
+    app.change(&operation, &query).await
 }
 
 /// `PUT /v1/operator/keyring`: all members encrypt with a key that they have.
@@ -169,12 +169,12 @@ async fn install(
 /// # Errors
 /// As [`install`].
 async fn make_primary(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     query: Query,
     ApiJson(body): ApiJson<KeyBody>,
 ) -> Result<StatusCode, ApiError> {
     let operation = KeyOperation::Use(body.check()?);
-    api.change(&operation, &query).await
+    app.change(&operation, &query).await
 }
 
 /// `DELETE /v1/operator/keyring`: all members forget a key.
@@ -182,15 +182,15 @@ async fn make_primary(
 /// # Errors
 /// As [`install`].
 async fn remove(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     query: Query,
     ApiJson(body): ApiJson<KeyBody>,
 ) -> Result<StatusCode, ApiError> {
     let operation = KeyOperation::Remove(body.check()?);
-    api.change(&operation, &query).await
+    app.change(&operation, &query).await
 }
 
-impl Api {
+impl App {
     async fn change(
         &self,
         operation: &KeyOperation,
@@ -211,7 +211,7 @@ impl Api {
             return Err(ApiError::internal(text));
         }
         let membership = self.membership()?;
-        let asked = self.directory.ask_keys(membership, operation, asking);
+        let asked = self.api.ask_keys(membership, operation, asking);
         let answers = asked.await;
         match mistakes(&answers) {
             lines if lines.is_empty() => Ok(answers),

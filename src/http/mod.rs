@@ -1,7 +1,7 @@
 //! The HTTP API on port 8500: registration, queries, and a page for people.
 //!
 //! One file per API group; each adds its paths to `routes::Routes`. A handler takes checked
-//! values from `extract`, asks [`crate::directory`], and answers through `json`, `reply` and
+//! values from `extract`, asks [`crate::api`], and answers through `json`, `reply` and
 //! `error`. Services of this node belong to another part; this one only translates.
 //!
 //! **Invariant**: body, header, connections and every wait have a bound, on every path.
@@ -16,10 +16,10 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use crate::activation::Sockets;
+use crate::api::{Answer, Api};
 use crate::catalog::WatchKey;
 use crate::clients::Clients;
 use crate::control::Control;
-use crate::directory::{Answer, Directory};
 use crate::dns::Explainer;
 use crate::events::Events;
 use crate::gossip::membership::Membership;
@@ -46,7 +46,7 @@ mod connection;
 mod coordinate;
 mod counts;
 mod decode;
-pub(crate) mod duration;
+
 mod error;
 mod event;
 mod explain;
@@ -149,7 +149,7 @@ impl Default for Config {
 #[derive(Clone)]
 pub struct Dependencies {
     /// Shared state.
-    pub directory: Directory,
+    pub api: Api,
     /// Services and checks of this node.
     pub local: Local,
     /// The agent.
@@ -207,8 +207,8 @@ pub async fn start(
     let counts = Counts::new(metrics);
     let listeners = server::listen(&config.listen, &config.sockets).await?;
     let addresses = listeners.iter().map(|(address, _)| *address).collect();
-    let api = Arc::new(Api {
-        directory: dependencies.directory,
+    let app = Arc::new(App {
+        api: dependencies.api,
         local: dependencies.local,
         control: dependencies.control,
         explainer: dependencies.explainer,
@@ -234,7 +234,7 @@ pub async fn start(
     let groups = explain::routes(agent::routes(groups));
     let groups = keyring::routes(event::routes(groups));
     let groups = operator::routes(groups);
-    let router = ui::routes(groups, config.ui).finish(api);
+    let router = ui::routes(groups, config.ui).finish(app);
     let client_connections_max = Arc::new(AtomicUsize::new(config.client_connections_max));
     let clients = Clients::new(config.connections_max, Arc::clone(&client_connections_max));
     server::serve(config, clients, listeners, router, counts, tasks);
@@ -245,9 +245,9 @@ pub async fn start(
 }
 
 /// What every handler can reach.
-pub(crate) struct Api {
+pub(crate) struct App {
     /// Shared state.
-    pub(crate) directory: Directory,
+    pub(crate) api: Api,
     /// Services and checks of this node.
     pub(crate) local: Local,
     /// The agent.
@@ -278,14 +278,14 @@ pub(crate) struct Api {
 }
 
 /// The state that axum hands to handlers.
-pub(crate) type Shared = Arc<Api>;
+pub(crate) type Shared = Arc<App>;
 
-impl Api {
+impl App {
     /// Reads shared state, waiting for a change if the context says so. Ends early when the agent
     /// stops.
     ///
     /// # Errors
-    /// The directory cannot read, or the agent stops.
+    /// The API cannot read, or the agent stops.
     pub(crate) async fn read(
         &self,
         context: &RequestContext,
@@ -294,10 +294,10 @@ impl Api {
         self.read_several(context, std::slice::from_ref(key)).await
     }
 
-    /// Like [`Api::read`]; also wakes on changes of nodes where the selection looks at them.
+    /// Like [`App::read`]; also wakes on changes of nodes where the selection looks at them.
     ///
     /// # Errors
-    /// As [`Api::read`].
+    /// As [`App::read`].
     pub(crate) async fn read_selected(
         &self,
         context: &RequestContext,
@@ -311,7 +311,7 @@ impl Api {
     /// Reads what several keys cover.
     ///
     /// # Errors
-    /// As [`Api::read`].
+    /// As [`App::read`].
     pub(crate) async fn read_several(
         &self,
         context: &RequestContext,
@@ -323,7 +323,7 @@ impl Api {
             () = self.stopping.cancelled() => {
                 Err(ApiError::internal("agent is stopping").retry().close().indexed())
             }
-            answer = self.directory.read_several(context, keys) => Ok(answer?),
+            answer = self.api.read_several(context, keys) => Ok(answer?),
         }
     }
 
@@ -331,7 +331,7 @@ impl Api {
     /// that are not in it, if `others` do no harm.
     ///
     /// # Errors
-    /// The directory cannot read.
+    /// The API cannot read.
     pub(crate) async fn located(
         &self,
         context: &RequestContext,
@@ -342,13 +342,13 @@ impl Api {
         if selection.near.is_none() {
             return Ok(answer);
         }
-        Ok(self.directory.located(context, answer, others).await?)
+        Ok(self.api.located(context, answer, others).await?)
     }
 
     /// The datacenter whose rows a read shows.
     pub(crate) fn datacenter_of(&self, context: &RequestContext) -> Datacenter {
         let asked = context.datacenter.as_ref();
-        asked.unwrap_or(self.directory.datacenter()).clone()
+        asked.unwrap_or(self.api.datacenter()).clone()
     }
 
     /// For questions about the local datacenter only.
@@ -357,7 +357,7 @@ impl Api {
     /// 400: the context names another one.
     pub(crate) fn check_local(&self, context: &RequestContext) -> Result<(), ApiError> {
         match &context.datacenter {
-            Some(asked) if asked != self.directory.datacenter() => {
+            Some(asked) if asked != self.api.datacenter() => {
                 Err(ApiError::bad_request("No path to datacenter"))
             }
             _ => Ok(()),

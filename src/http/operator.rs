@@ -16,7 +16,7 @@ use super::json::Json;
 use super::query::{Query, cut};
 use super::reply::in_turn;
 use super::routes::Routes;
-use super::{Api, Shared};
+use super::{App, Shared};
 
 /// Servers that a client agent names to whoever must ask one, at most.
 const NAMED_MAX: usize = 3;
@@ -77,11 +77,11 @@ struct DigestShape {
 /// # Errors
 /// 500: this is a client agent.
 async fn configuration(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     context: RequestContext,
 ) -> Result<Response, ApiError> {
-    api.check_local(&context)?;
-    let servers = api.cluster_servers()?;
+    app.check_local(&context)?;
+    let servers = app.cluster_servers()?;
     let shape = ConfigurationShape {
         servers: servers.iter().map(ServerShape::from).collect(),
         // Which entry of the log said so last is not kept.
@@ -96,14 +96,14 @@ async fn configuration(
 /// # Errors
 /// 400: neither or both are given. 500: the cluster has no such server, or this one does not lead.
 async fn remove_peer(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     context: RequestContext,
     query: Query,
 ) -> Result<StatusCode, ApiError> {
-    api.check_local(&context)?;
+    app.check_local(&context)?;
     let choice = Choice::of(&query)?;
-    let id = choice.find(&api.cluster_servers()?)?;
-    let removed = api.control.remove_server(id).await;
+    let id = choice.find(&app.cluster_servers()?)?;
+    let removed = app.control.remove_server(id).await;
     removed.map_err(|error| ApiError::internal(error.to_string()))?;
     Ok(StatusCode::OK)
 }
@@ -113,15 +113,15 @@ async fn remove_peer(
 ///
 /// # Errors
 /// 500: this is a client agent, or it is stopping. 503: too many large answers are being made.
-async fn digest(State(api): State<Shared>, context: RequestContext) -> Result<Response, ApiError> {
-    api.check_local(&context)?;
-    api.cluster_servers()?;
-    let state = api.directory.reader().state();
+async fn digest(State(app): State<Shared>, context: RequestContext) -> Result<Response, ApiError> {
+    app.check_local(&context)?;
+    app.cluster_servers()?;
+    let state = app.api.reader().state();
     let work = move || DigestShape {
         index: state.applied().0,
         digest: format!("{:016x}", state.digest()),
     };
-    Ok(Json(in_turn(&api.large, work).await?).into_response())
+    Ok(Json(in_turn(&app.large, work).await?).into_response())
 }
 
 /// Which server is meant.
@@ -172,7 +172,7 @@ impl Choice {
     }
 }
 
-impl Api {
+impl App {
     /// The servers of the cluster.
     ///
     /// # Errors

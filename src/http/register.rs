@@ -1,6 +1,6 @@
 //! Bodies of `catalog/register` and `catalog/deregister`: read into drafts.
 
-use crate::directory::{
+use crate::api::{
     CheckDraft, DeregistrationDraft, RegisterError, RegistrationDraft, ServiceDraft, ServiceExtras,
 };
 use crate::types::{Address, CheckDefinition, TaggedAddress};

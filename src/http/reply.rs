@@ -8,8 +8,8 @@ use axum::http::header::{AGE, HeaderName, HeaderValue};
 use axum::response::Response;
 use tokio::sync::Semaphore;
 
+use crate::api::{Answer, turns};
 use crate::catalog::State;
-use crate::directory::{Answer, turns};
 use crate::types::{Consistency, Index, RequestContext, ServiceName};
 
 use super::Shared;
@@ -48,7 +48,7 @@ impl Size {
 /// # Errors
 /// 500: the agent stops. 503: too many large answers wait to be written.
 pub(crate) async fn build<F>(
-    api: &Shared,
+    app: &Shared,
     answer: Answer,
     context: &RequestContext,
     size: Size,
@@ -61,7 +61,7 @@ where
     let written = match size {
         Size::Small => write(&state),
         Size::Large => {
-            let written = in_turn(&api.large, move || write(&state)).await;
+            let written = in_turn(&app.large, move || write(&state)).await;
             written.map_err(ApiError::indexed)?
         }
     };

@@ -88,11 +88,11 @@ impl Routes {
     }
 
     /// The whole service.
-    pub(crate) fn finish(self, api: Shared) -> Router {
+    pub(crate) fn finish(self, app: Shared) -> Router {
         self.0
-            .route_layer(from_fn_with_state(api.clone(), around))
+            .route_layer(from_fn_with_state(app.clone(), around))
             .fallback(absent::answer)
-            .with_state(api)
+            .with_state(app)
     }
 
     fn add(
@@ -132,7 +132,7 @@ fn method_not_allowed(method: &Method, allow: &'static str) -> Response {
 /// Does for every known path what is the same for all: bounds, namespaces, then indentation,
 /// compression and headers of the answer.
 async fn around(
-    State(api): State<Shared>,
+    State(app): State<Shared>,
     tail: Result<RawPathParams, RawPathParamsRejection>,
     mut request: Request,
     next: Next,
@@ -144,8 +144,8 @@ async fn around(
         )),
     };
     let zip = accepts_gzip(request.headers());
-    let mut pretty = api.control.description().development;
-    let checked = body::check_length(request.headers(), api.bounds.octets_max, &api.counts)
+    let mut pretty = app.control.description().development;
+    let checked = body::check_length(request.headers(), app.bounds.octets_max, &app.counts)
         .and_then(|()| Query::parse(request.uri().query().unwrap_or_default()))
         .and_then(|query| check_namespace(&query, request.headers()).map(|()| query))
         .and_then(|query| Ok((query, tail?.to_owned())));

@@ -7,7 +7,7 @@ use super::error::ApiError;
 use super::query::{Query, cut};
 use super::reply::Size;
 
-pub(crate) use crate::directory::{HealthFilter, Selection, instances_of};
+pub(crate) use crate::api::{HealthFilter, Selection, instances_of};
 
 impl Selection {
     /// Reads the conditions of a query on rows of this kind.

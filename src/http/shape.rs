@@ -5,13 +5,13 @@
 use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
 
+use crate::api::{CheckExtras, ProxyExtras, ServiceExtras};
 use crate::catalog::{CheckEntry, Instance, NodeEntry};
-use crate::directory::{CheckExtras, ProxyExtras, ServiceExtras};
 use crate::types::{
     Address, CheckDefinition, Datacenter, Meta, Node, NodeId, TaggedAddresses, Weights,
 };
 
-use super::duration;
+use crate::types::duration;
 
 /// Writes a list straight from an iterator, without collecting it first.
 pub(crate) struct Sequence<F>(pub(crate) F);

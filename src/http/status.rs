@@ -21,9 +21,9 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 ///
 /// # Errors
 /// 500: a client agent reaches no server.
-async fn leader(State(api): State<Shared>, context: RequestContext) -> Result<Response, ApiError> {
-    api.check_local(&context)?;
-    let leader = api.directory.find_leader().await.map_err(ApiError::plain)?;
+async fn leader(State(app): State<Shared>, context: RequestContext) -> Result<Response, ApiError> {
+    app.check_local(&context)?;
+    let leader = app.api.find_leader().await.map_err(ApiError::plain)?;
     let text = leader
         .map(|address| address.to_string())
         .unwrap_or_default();
@@ -34,9 +34,9 @@ async fn leader(State(api): State<Shared>, context: RequestContext) -> Result<Re
 ///
 /// # Errors
 /// 500: a client agent reaches no server.
-async fn peers(State(api): State<Shared>, context: RequestContext) -> Result<Response, ApiError> {
-    api.check_local(&context)?;
-    let peers = api.directory.find_peers().await.map_err(ApiError::plain)?;
+async fn peers(State(app): State<Shared>, context: RequestContext) -> Result<Response, ApiError> {
+    app.check_local(&context)?;
+    let peers = app.api.find_peers().await.map_err(ApiError::plain)?;
     let texts: Vec<_> = peers.iter().map(ToString::to_string).collect();
     Ok(Json(texts).into_response())
 }

@@ -55,24 +55,24 @@ async fn to_page(method: Method) -> Response {
 ///
 /// # Errors
 /// 500: a client agent reaches no server.
-async fn page(State(api): State<Shared>, query: Query) -> Result<Response, ApiError> {
+async fn page(State(app): State<Shared>, query: Query) -> Result<Response, ApiError> {
     let context = RequestContext {
         consistency: Consistency::Stale,
         ..RequestContext::default()
     };
     let keys = [WatchKey::Nodes, WatchKey::Services, WatchKey::Checks];
-    let shown = api.directory.read_several(&context, &keys).await;
-    let leader = api.directory.find_leader().await.map_err(ApiError::plain)?;
+    let shown = app.api.read_several(&context, &keys).await;
+    let leader = app.api.find_leader().await.map_err(ApiError::plain)?;
     let page = Page {
         state: shown.map_err(ApiError::plain)?.state,
         wanted: query.get("name").unwrap_or_default().to_ascii_lowercase(),
         title: format!(
             "{} in {}",
-            api.control.description().node,
-            api.directory.datacenter()
+            app.control.description().node,
+            app.api.datacenter()
         ),
         leader: leader.map(|address| address.to_string()),
-        members: api.control.members(false),
+        members: app.control.members(false),
     };
     let stops = |_| ApiError::internal("agent is stopping").retry();
     let html = tokio::task::spawn_blocking(move || page.write())

@@ -3,7 +3,7 @@
 //! Owns what was registered at this agent, over HTTP or by configuration files, runs the one timer
 //! of all its checks, starts their runs (`runs`) within the bounds of [`Limits`], keeps both on disk
 //! (`kept`, through `keeper`), and brings the catalog in line (`sync`). The catalog is changed
-//! through `directory` alone.
+//! through `api` alone.
 //!
 //! **Invariant**: a refused registration changes nothing, and one that was acknowledged survives
 //! `kill -9` where there is a data directory.
@@ -39,8 +39,8 @@ use rand::RngExt;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 
+use crate::api::Api;
 use crate::clock;
-use crate::directory::Directory;
 use crate::health::{Runner, RunnerConfig};
 use crate::metrics::Metrics;
 use crate::task::Tasks;
@@ -121,12 +121,12 @@ struct Shared {
 /// [`StartError`]: the configuration cannot work.
 pub fn start(
     config: Config,
-    directory: Directory,
+    api: Api,
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Result<Local, StartError> {
     let storage = Storage::open(config.data_dir.as_deref())?;
-    start_on(storage, config, directory, metrics, tasks)
+    start_on(storage, config, api, metrics, tasks)
 }
 
 /// The same on what was opened before.
@@ -136,7 +136,7 @@ pub fn start(
 pub fn start_on(
     Storage(kept): Storage,
     config: Config,
-    directory: Directory,
+    api: Api,
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Result<Local, StartError> {
@@ -169,7 +169,7 @@ pub fn start_on(
     runner.allow(config.limits.check_allowed_networks.clone());
     let runs = runs::Runs {
         shared: Arc::clone(&shared),
-        directory: directory.clone(),
+        api: api.clone(),
         runner: Arc::clone(&runner),
         tasks: tasks.clone(),
         counts: runs::Counts::new(metrics),
@@ -177,7 +177,7 @@ pub fn start_on(
     runs.start(&config.limits);
     let sync = sync::Sync {
         shared: Arc::clone(&shared),
-        directory,
+        api,
         config: config.sync,
         counts: sync::Counts::new(metrics),
     };

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use crate::api::Api;
 use crate::catalog::WatchKey;
-use crate::directory::Directory;
 use crate::health::{Followed, FollowedCheck, Mechanism, Probe};
 use crate::types::{Check, CheckId, Consistency, NodeName, RequestContext, ServiceId};
 
@@ -13,7 +13,7 @@ use super::state::LocalState;
 /// Looks on behalf of one alias.
 pub(super) struct AliasProbe {
     pub(super) shared: Arc<Shared>,
-    pub(super) directory: Directory,
+    pub(super) api: Api,
     pub(super) id: CheckId,
 }
 
@@ -61,7 +61,7 @@ impl AliasProbe {
             ..RequestContext::default()
         };
         let key = WatchKey::NodeChecks(name.clone());
-        let answer = self.directory.read(&context, &key).await;
+        let answer = self.api.read(&context, &key).await;
         let state = answer.map_err(|error| error.to_string())?.state;
         let Some(entry) = state.node(&name) else {
             return unknown(format!("Node {node} is not in the catalog"));

@@ -15,8 +15,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::api::Api;
 use crate::clock;
-use crate::directory::Directory;
 use crate::health::{Mechanism, Report, Runner};
 use crate::metrics::Metrics;
 use crate::task::Tasks;
@@ -70,7 +70,7 @@ impl Counts {
 #[derive(Clone)]
 pub(super) struct Runs {
     pub(super) shared: Arc<Shared>,
-    pub(super) directory: Directory,
+    pub(super) api: Api,
     pub(super) runner: Arc<Runner>,
     pub(super) tasks: Tasks,
     pub(super) counts: Counts,
@@ -136,7 +136,7 @@ impl Runs {
         self.counts.lateness.observe(late.as_secs_f64());
         let probe = AliasProbe {
             shared: Arc::clone(&self.shared),
-            directory: self.directory.clone(),
+            api: self.api.clone(),
             id: turn.id,
         };
         let own = self.at_service(&definition);

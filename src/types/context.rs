@@ -18,7 +18,7 @@ pub enum Consistency {
     Stale,
 }
 
-/// Carried by every call into `directory`, forwarded verbatim between servers: the place where
+/// Carried by every call into `api`, forwarded verbatim between servers: the place where
 /// access control and other datacenters live.
 #[derive(Clone, Debug, Default)]
 pub struct RequestContext {
@@ -35,7 +35,7 @@ pub struct RequestContext {
     pub index: Option<Index>,
     /// Longest wait of a blocking read.
     pub wait: Option<Duration>,
-    /// Longest time the whole call may take; `None` takes the directory's default.
+    /// Longest time the whole call may take; `None` takes the API's default.
     pub deadline: Option<Duration>,
     /// Who asks; `None` is the agent itself.
     pub source: Option<IpAddr>,

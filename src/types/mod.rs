@@ -12,6 +12,7 @@ mod address;
 mod check;
 mod context;
 mod coordinate;
+pub(crate) mod duration;
 mod index;
 mod member;
 mod meta;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use herald::directory::{self, Directory};
+use herald::api::{self, Api};
 use herald::health::{Mechanism, Settings};
 use herald::local::{self, CheckDefinition, Limits, Local};
 use herald::metrics::Metrics;
@@ -29,7 +29,7 @@ impl Node {
         let (metrics, tasks) = (Metrics::new(), Tasks::new());
         let (writer, reader) = catalog::open_server();
         let proposer = raft::alone(writer, &metrics, &tasks).await;
-        let bounds = directory::Config {
+        let bounds = api::Config {
             datacenter: "dc1".parse().unwrap(),
             address: SocketAddr::from(([127, 0, 0, 1], 8300)),
             wait_default: Duration::from_secs(300),
@@ -44,9 +44,9 @@ impl Node {
             sync: local::SyncConfig::default(),
             data_dir: None,
         };
-        let directory = Directory::new(bounds, reader, proposer);
+        let api = Api::new(bounds, reader, proposer);
         Self {
-            local: local::start(config, directory, &metrics, &tasks).unwrap(),
+            local: local::start(config, api, &metrics, &tasks).unwrap(),
             metrics,
             tasks,
         }

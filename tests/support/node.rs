@@ -5,16 +5,16 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use herald::api::{self, Api};
 use herald::catalog::{self, Operation, Reader};
 use herald::control::{Control, Description, LeaveError, Leaving, ReloadError, Reloading};
-use herald::directory::{self, Directory};
 use herald::gossip::serf::UserEvent;
 use herald::gossip::tags;
 use herald::log::Monitor;
 use herald::metrics::Metrics;
 use herald::task::Tasks;
 use herald::types::{Member, MemberStatus, Meta, NodeId};
-use herald::{events, http, local, raft, reconcile};
+use herald::{events, http, leader, local, raft};
 use serde_json::Value;
 use tokio::sync::broadcast;
 
@@ -102,13 +102,13 @@ fn members(node: &herald::types::Node) -> Arc<[Member]> {
 }
 
 /// Keeps the catalog in line with the members, as a server does.
-fn reconcile(node: &herald::types::Node, reader: &Reader, proposer: raft::Raft, tasks: &Tasks) {
-    let config = reconcile::Config {
+fn leader(node: &herald::types::Node, reader: &Reader, proposer: raft::Raft, tasks: &Tasks) {
+    let config = leader::Config {
         node: node.clone(),
         datacenter: "dc1".parse().unwrap(),
         interval: Duration::from_secs(60),
     };
-    reconcile::start(config, members(node), reader.clone(), proposer, tasks);
+    leader::start(config, members(node), reader.clone(), proposer, tasks);
 }
 
 impl Node {
@@ -117,17 +117,17 @@ impl Node {
         let (metrics, tasks) = (Metrics::new(), Tasks::new());
         let (writer, reader) = catalog::open_server();
         let proposer = raft::alone(writer, &metrics, &tasks).await;
-        let bounds = directory::Config {
+        let bounds = api::Config {
             datacenter: "dc1".parse().unwrap(),
             address: SocketAddr::from(([127, 0, 0, 1], 8300)),
             wait_default: Duration::from_secs(300),
             wait_max: Duration::from_secs(600),
         };
-        let directory = Directory::new(bounds, reader.clone(), proposer.clone());
+        let api = Api::new(bounds, reader.clone(), proposer.clone());
         let (id, name) = (NodeId::random(), "n1".parse().unwrap());
         let (loopback, meta) = ([127, 0, 0, 1].into(), Meta::default());
         let node = local::node_entry(id, name, loopback, loopback, &meta);
-        reconcile(&node, &reader, proposer, &tasks);
+        leader(&node, &reader, proposer, &tasks);
         let description = describe(&node);
         let config = local::Config {
             node,
@@ -139,13 +139,13 @@ impl Node {
             },
             data_dir: None,
         };
-        let local = local::start(config, directory.clone(), &metrics, &tasks).unwrap();
+        let local = local::start(config, api.clone(), &metrics, &tasks).unwrap();
         let (tell, heard) = broadcast::channel(EVENTS_WAITING_MAX);
         let dependencies = http::Dependencies {
             events: events::start(heard, local.clone(), &tasks),
             membership: None,
             local,
-            directory,
+            api,
             control: Arc::new(NodeControl(description, Monitor::default())),
             explainer: None,
         };

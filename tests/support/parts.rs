@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use herald::api::{self, Api};
 use herald::control::{Control, Description, LeaveError, Leaving, ReloadError, Reloading};
-use herald::directory::{self, Directory};
 use herald::gossip::membership::Membership;
 use herald::gossip::serf::UserEvent;
 use herald::log::Monitor;
@@ -117,7 +117,7 @@ impl Parts {
         let (metrics, tasks) = (Metrics::new(), Tasks::new());
         let (writer, reader) = catalog::open_server();
         let proposer = raft::alone(writer, &metrics, &tasks).await;
-        let bounds = directory::Config {
+        let bounds = api::Config {
             datacenter: "dc1".parse().unwrap(),
             address: SocketAddr::from(([127, 0, 0, 1], 8300)),
             wait_default: Duration::from_secs(300),
@@ -135,13 +135,13 @@ impl Parts {
         };
         let monitor = Monitor::default();
         let local = local_elsewhere(&bounds, &metrics, &tasks).await;
-        let directory = Directory::new(bounds, reader, proposer);
-        directory.write_locations(Duration::from_millis(10), &metrics, &tasks);
+        let api = Api::new(bounds, reader, proposer);
+        api.write_locations(Duration::from_millis(10), &metrics, &tasks);
         let dependencies = http::Dependencies {
             events: events::start(heard, local.clone(), &tasks),
             membership: membership.clone(),
             local,
-            directory,
+            api,
             control: Arc::new(TestControl {
                 description,
                 monitor: monitor.clone(),
@@ -169,11 +169,7 @@ impl Drop for Parts {
 }
 
 /// Services of the node that sync to a catalog of their own: the API's stays empty.
-async fn local_elsewhere(
-    bounds: &directory::Config,
-    metrics: &Metrics,
-    tasks: &Tasks,
-) -> local::Local {
+async fn local_elsewhere(bounds: &api::Config, metrics: &Metrics, tasks: &Tasks) -> local::Local {
     let (writer, reader) = catalog::open_server();
     let proposer = raft::alone(writer, metrics, tasks).await;
     let loopback = [127, 0, 0, 1].into();
@@ -185,6 +181,6 @@ async fn local_elsewhere(
         sync: local::SyncConfig::default(),
         data_dir: None,
     };
-    let directory = Directory::new(bounds.clone(), reader, proposer);
-    local::start(config, directory, metrics, tasks).unwrap()
+    let api = Api::new(bounds.clone(), reader, proposer);
+    local::start(config, api, metrics, tasks).unwrap()
 }

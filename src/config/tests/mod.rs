@@ -140,8 +140,8 @@ fn every_key_reaches_its_part() {
     assert!(config.log.json && config.log.level == Level::Warn);
     assert_eq!(config.pid_file.as_deref(), Some(Path::new("/p")));
     assert_eq!(config.zones_dir.as_deref(), Some(Path::new("/z")));
-    assert_eq!(config.directory.wait_default, Duration::from_secs(30));
-    assert_eq!(config.directory.wait_max, Duration::from_secs(60));
+    assert_eq!(config.api.wait_default, Duration::from_secs(30));
+    assert_eq!(config.api.wait_max, Duration::from_secs(60));
     assert_eq!(config.local.limits.output_octets_max, 512);
     assert_eq!(
         config.local.limits.check_update_interval,

@@ -1,8 +1,8 @@
 //! How a server is told to found a cluster, and how it takes part in one.
 
 use super::*;
+use crate::leader::Autopilot;
 use crate::raft::Compaction;
-use crate::reconcile::Autopilot;
 
 /// Loads one file of a server outside development mode.
 fn server(text: &str) -> Result<Config, String> {

@@ -3,7 +3,7 @@
 //! Decoding takes the fields as they are; `local` checks what they mean, with the texts that
 //! clients of the reference know.
 
-use crate::directory::ServiceExtras;
+use crate::api::ServiceExtras;
 use crate::local::{
     CheckDefinition, CheckDraft, DraftError, RESULTS_MAX, ServiceDefinition, ServiceDraft, Settings,
 };

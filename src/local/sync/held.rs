@@ -5,9 +5,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::pace;
+use crate::api::WriteError;
 use crate::catalog::Operation;
 use crate::clock;
-use crate::directory::WriteError;
 use crate::local::SyncConfig;
 use crate::local::pending::Pending;
 

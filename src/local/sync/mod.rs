@@ -18,9 +18,9 @@ use std::time::Duration;
 use prometheus_client::metrics::counter::Counter;
 use tokio::time::Instant;
 
+use crate::api::{Api, ReadError, WriteError};
 use crate::catalog::{Operation, WatchKey};
 use crate::clock;
-use crate::directory::{Directory, ReadError, WriteError};
 use crate::metrics::Metrics;
 use crate::types::{Consistency, RequestContext};
 
@@ -39,7 +39,7 @@ const JOINS: Duration = Duration::from_secs(10);
 /// Sends differences to the catalog.
 pub(super) struct Sync {
     pub(super) shared: Arc<Shared>,
-    pub(super) directory: Directory,
+    pub(super) api: Api,
     pub(super) config: SyncConfig,
     pub(super) counts: Counts,
 }
@@ -191,7 +191,7 @@ impl Sync {
                 WatchKey::NodeServices(node.name.clone()),
                 WatchKey::NodeChecks(node.name.clone()),
             ];
-            Some(self.directory.read_several(&context, &keys).await?)
+            Some(self.api.read_several(&context, &keys).await?)
         } else {
             None
         };
@@ -260,7 +260,7 @@ impl Sync {
         let node = self.shared.node.load();
         let own = node.id.map(|id| Operation::Own(node.name.clone(), id));
         let operations = own.into_iter().chain(operations.iter().cloned());
-        match self.directory.write(context, operations.collect()).await {
+        match self.api.write(context, operations.collect()).await {
             Ok(_) => Ok(None),
             Err(error) if error.is_name_taken() => Err(error),
             Err(error) if is_refusal(&error) => Ok(Some(error)),

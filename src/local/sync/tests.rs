@@ -8,10 +8,10 @@ use std::time::Duration;
 use super::*;
 use crate::catalog::{self, CheckEntry, Deregistration, Instance, Reader, Registration};
 use crate::gossip::tags;
+use crate::leader;
 use crate::local::definition::tests::{service, ttl};
 use crate::local::{self, CheckDefinition, Config, Limits, Local, Report, ServiceDefinition};
 use crate::raft;
-use crate::reconcile;
 use crate::task::Tasks;
 use crate::types::{Address, Check, Member, MemberStatus, Meta, Node, NodeId, NodeName, Status};
 
@@ -21,7 +21,7 @@ const SOON: Duration = Duration::from_millis(20);
 
 struct Agent {
     local: Local,
-    directory: Directory,
+    api: Api,
     reader: Reader,
     node: Node,
     tasks: Tasks,
@@ -34,24 +34,21 @@ async fn start(interval: Duration, before: Vec<Operation>) -> Agent {
     let (tasks, raft_tasks, metrics) = (Tasks::new(), Tasks::new(), Metrics::new());
     let (writer, reader) = catalog::open_server();
     let proposer = raft::alone(writer, &metrics, &raft_tasks).await;
-    let directory = crate::directory::Config {
+    let api = crate::api::Config {
         datacenter: "dc1".parse().unwrap(),
         address: ([127, 0, 0, 1], 8300).into(),
         wait_default: NEVER,
         wait_max: NEVER,
     };
-    let directory = Directory::new(directory, reader.clone(), proposer.clone());
-    directory
-        .write(&RequestContext::default(), before)
-        .await
-        .unwrap();
+    let api = Api::new(api, reader.clone(), proposer.clone());
+    api.write(&RequestContext::default(), before).await.unwrap();
     let node = node("n1");
-    let member = reconcile::Config {
+    let member = leader::Config {
         node: node.clone(),
         datacenter: "dc1".parse().unwrap(),
         interval: SOON,
     };
-    reconcile::start(member, members(&node), reader.clone(), proposer, &tasks);
+    leader::start(member, members(&node), reader.clone(), proposer, &tasks);
     let config = Config {
         node: node.clone(),
         server: true,
@@ -64,10 +61,10 @@ async fn start(interval: Duration, before: Vec<Operation>) -> Agent {
         },
         data_dir: None,
     };
-    let local = local::start(config, directory.clone(), &metrics, &tasks).unwrap();
+    let local = local::start(config, api.clone(), &metrics, &tasks).unwrap();
     let agent = Agent {
         local,
-        directory,
+        api,
         reader,
         node,
         tasks,
@@ -120,10 +117,7 @@ impl Agent {
 
     async fn write(&self, operation: Operation) {
         let context = RequestContext::default();
-        self.directory
-            .write(&context, vec![operation])
-            .await
-            .unwrap();
+        self.api.write(&context, vec![operation]).await.unwrap();
     }
 
     async fn report(&self, id: &str, status: Status, output: &str) {
@@ -362,12 +356,12 @@ async fn a_refused_entry_does_not_hold_up_the_others() {
 #[tokio::test]
 async fn what_a_full_catalog_refuses_enters_once_there_is_room_and_the_others_at_once() {
     let agent = start(NEVER, Vec::new()).await;
-    agent.directory.capacity().set_octets_max(1);
+    agent.api.capacity().set_octets_max(1);
     agent.register("web", &[ttl("", 60)]).await;
     let id = "first".parse().unwrap();
     agent.local.deregister_service(&id).await.unwrap();
     assert!(agent.instance("first").is_none() && agent.instance("web").is_none());
-    agent.directory.capacity().set_octets_max(0);
+    agent.api.capacity().set_octets_max(0);
     eventually(|| {
         agent
             .instance("web")
@@ -381,7 +375,7 @@ async fn a_full_catalog_is_told_of_once_and_tried_at_growing_intervals() {
     let config = SyncConfig::default();
     let mut held = Held::new(&config);
     assert_eq!(held.settle(&config), None);
-    let full = || WriteError::Remote(crate::directory::RemoteError::Refused("full".into()));
+    let full = || WriteError::Remote(crate::api::RemoteError::Refused("full".into()));
     let mut pauses = Vec::new();
     for round in 0..10 {
         held.hold(&registration("n1", "a"), full());
@@ -406,7 +400,7 @@ async fn a_registration_stands_though_nobody_takes_writes() {
     let (writer, reader) = catalog::open_server();
     let proposer = raft::alone(writer, &metrics, &tasks).await;
     assert!(tasks.stop(NEVER).await);
-    let directory = crate::directory::Config {
+    let api = crate::api::Config {
         datacenter: "dc1".parse().unwrap(),
         address: ([127, 0, 0, 1], 8300).into(),
         wait_default: NEVER,
@@ -419,9 +413,9 @@ async fn a_registration_stands_though_nobody_takes_writes() {
         sync: SyncConfig::default(),
         data_dir: None,
     };
-    let directory = Directory::new(directory, reader, proposer);
+    let api = Api::new(api, reader, proposer);
     let tasks = Tasks::new();
-    let local = local::start(config, directory, &metrics, &tasks).unwrap();
+    let local = local::start(config, api, &metrics, &tasks).unwrap();
     let begin = clock::now();
     let definition = ServiceDefinition {
         service: service("web", "web"),
@@ -449,7 +443,7 @@ async fn a_registration_stands_though_nobody_takes_writes() {
 #[tokio::test(start_paused = true)]
 async fn a_client_agent_without_servers_keeps_its_own_services() {
     let (tasks, metrics) = (Tasks::new(), Metrics::new());
-    let directory = Directory::client(crate::directory::Config {
+    let api = Api::client(crate::api::Config {
         datacenter: "dc1".parse().unwrap(),
         address: ([127, 0, 0, 1], 8300).into(),
         wait_default: NEVER,
@@ -462,7 +456,7 @@ async fn a_client_agent_without_servers_keeps_its_own_services() {
         sync: SyncConfig::default(),
         data_dir: None,
     };
-    let local = local::start(config, directory, &metrics, &tasks).unwrap();
+    let local = local::start(config, api, &metrics, &tasks).unwrap();
     let definition = ServiceDefinition {
         service: service("web", "web"),
         checks: vec![ttl("", 10)],
@@ -488,7 +482,7 @@ async fn a_client_agent_without_servers_keeps_its_own_services() {
 #[tokio::test(start_paused = true)]
 async fn a_server_that_joins_is_told_at_once_what_failed_for_want_of_one() {
     let (tasks, metrics) = (Tasks::new(), Metrics::new());
-    let directory = Directory::client(crate::directory::Config {
+    let api = Api::client(crate::api::Config {
         datacenter: "dc1".parse().unwrap(),
         address: ([127, 0, 0, 1], 8300).into(),
         wait_default: NEVER,
@@ -505,7 +499,7 @@ async fn a_server_that_joins_is_told_at_once_what_failed_for_want_of_one() {
         },
         data_dir: None,
     };
-    let local = local::start(config, directory, &metrics, &tasks).unwrap();
+    let local = local::start(config, api, &metrics, &tasks).unwrap();
     let failures = || {
         metrics
             .text()
@@ -533,7 +527,7 @@ fn only_what_would_be_refused_again_is_a_refusal() {
 #[test]
 fn the_same_failure_is_told_once() {
     let mut told = Told::default();
-    let no_servers = || RoundError::from(ReadError::NoServers(crate::directory::NoServers));
+    let no_servers = || RoundError::from(ReadError::NoServers(crate::api::NoServers));
     let no_path = RoundError::from(WriteError::NoPathToDatacenter);
     assert!(!told.success());
     assert!(told.failure(&no_servers()));

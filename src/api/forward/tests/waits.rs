@@ -1,0 +1,130 @@
+//! Reads that wait, and whose server dies meanwhile.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::pin::pin;
+
+use tokio::sync::watch;
+
+use super::*;
+use crate::api::wire::{CheckServiceNodesReply, Decode as _, QueryMeta, ServiceRequest};
+use crate::rpc::{self, Answered, Call, Handlers, Listener, Pending, Service};
+
+const WAIT: Duration = Duration::from_secs(60);
+
+/// A server that notes how long reads ask it to wait, and answers them only if `answers`.
+struct Noting {
+    answers: bool,
+    waits: watch::Sender<Vec<i64>>,
+}
+
+impl Service for Noting {
+    fn call<'a>(&'a self, call: Call<'a>) -> Pending<'a, Answered> {
+        let request = ServiceRequest::read(&mut Reader::new(call.body)).unwrap();
+        let wait = request.options.max_query_time;
+        self.waits.send_modify(|waits| waits.push(wait));
+        Box::pin(async move {
+            if !self.answers {
+                return std::future::pending().await;
+            }
+            Ok(encoded(&CheckServiceNodesReply {
+                meta: QueryMeta {
+                    index: 9,
+                    ..QueryMeta::default()
+                },
+                ..CheckServiceNodesReply::default()
+            }))
+        })
+    }
+
+    fn snapshot<'a>(&'a self, _: &'a [u8]) -> Pending<'a, Vec<u8>> {
+        Box::pin(std::future::ready(Vec::new()))
+    }
+}
+
+/// A running server: its address, the waits that it was asked for, and what ends it.
+struct Served {
+    address: SocketAddr,
+    waits: watch::Receiver<Vec<i64>>,
+    tasks: Tasks,
+}
+
+impl Served {
+    fn start(answers: bool) -> Self {
+        let (sender, waits) = watch::channel(Vec::new());
+        let listener = Listener::bind(rpc::Config {
+            bind: (Ipv4Addr::LOCALHOST, 0).into(),
+            connections_max: 10,
+            connections_of_client_max: 10,
+            handshake_timeout: WAIT,
+            streams_max: 10,
+            request_octets_max: 10_000,
+            tls: None,
+            tls_only: false,
+        })
+        .unwrap();
+        let (address, tasks) = (listener.address(), Tasks::new());
+        let service = Arc::new(Noting {
+            answers,
+            waits: sender,
+        });
+        let handlers = Handlers {
+            service,
+            raft: None,
+        };
+        listener.serve(handlers, &Metrics::new(), &tasks);
+        Self {
+            address,
+            waits,
+            tasks,
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_next_server_is_asked_to_wait_for_what_is_left() {
+    let (first, second) = (Served::start(false), Served::start(true));
+    let tasks = Tasks::new();
+    let servers = Servers::new(&PoolConfig::default(), &Metrics::new(), &tasks);
+    servers.set(&[first.address], &[]);
+    let config = Config {
+        datacenter: "dc1".parse().unwrap(),
+        address: SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1),
+        wait_default: WAIT,
+        wait_max: WAIT,
+    };
+    let remote = Remote::new(servers.clone(), Arc::new(config));
+    let context = RequestContext {
+        index: Some(Index(5)),
+        wait: Some(WAIT),
+        ..RequestContext::default()
+    };
+    let keys = [WatchKey::ServiceHealth("web".parse().unwrap())];
+    let mut reading = pin!(remote.read(&context, &keys));
+    let mut waits = first.waits.clone();
+    tokio::select! {
+        answer = &mut reading => panic!("nobody has answered {answer:?}"),
+        asked = waits.wait_for(|waits| waits.len() == 1) => drop(asked.unwrap()),
+    }
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(20)).await;
+    tokio::time::resume();
+    servers.set(&[first.address, second.address], &[]);
+    assert!(first.tasks.stop(WAIT).await);
+    assert_eq!(reading.await.unwrap().index, Index(9));
+    let asked = |served: &Served| served.waits.borrow()[0];
+    let passed = Duration::from_nanos((asked(&first) - asked(&second)).unsigned_abs());
+    assert!(
+        asked(&second) < asked(&first) && passed.as_secs() >= 20,
+        "{passed:?}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_wait_that_is_over_asks_for_an_answer_at_once() {
+    let context = RequestContext::default();
+    let left = Wait::begin(Index(5), WAIT);
+    tokio::time::advance(WAIT).await;
+    let options = left.options(&context);
+    // No time at all would be minutes for a server if there were an index to wait for.
+    assert_eq!((options.min_query_index, options.max_query_time), (0, 0));
+}

@@ -1,0 +1,83 @@
+//! What views are made of: reads of one thing at a time, and what they tell.
+
+use std::fmt::Debug;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Wanted;
+use crate::api::ReadError;
+use crate::catalog::State;
+use crate::catalog::state::AddressOwner;
+use crate::rpc::Pending;
+use crate::types::{Consistency, Index, Node};
+
+/// Longest time without a word from a leader after which a server still counts as following one.
+pub(in crate::api) const CONTACT_MAX: Duration = Duration::from_secs(5);
+
+/// How a read is made.
+#[derive(Clone, Debug)]
+pub(in crate::api) struct How {
+    /// How fresh it must be.
+    pub(in crate::api) consistency: Consistency,
+    /// It waits for an index above this one, unless that is zero.
+    pub(in crate::api) index: Index,
+    /// Longest such wait.
+    pub(in crate::api) wait: Duration,
+    /// Longest time for an answer besides the wait.
+    pub(in crate::api) limit: Duration,
+    /// Whether it keeps a view current.
+    pub(in crate::api) follows: bool,
+}
+
+/// What a server says of one thing.
+#[derive(Clone, Debug)]
+pub(in crate::api) struct Picture {
+    /// Last index that changed what the read can see. What it tells is as new as this or newer.
+    pub(in crate::api) index: Index,
+    /// How long ago the server had last heard from the leader.
+    pub(in crate::api) last_contact: Duration,
+    /// Whether the server knew a leader, and had heard from it lately: else what it says may be old
+    /// however often it says so.
+    pub(in crate::api) follows: bool,
+    /// What there is; `None` if it does not exist.
+    pub(in crate::api) content: Option<Content>,
+}
+
+/// What there is of something that exists.
+#[derive(Clone, Debug)]
+pub(in crate::api) enum Content {
+    /// A service: all of its instances, with their nodes and all checks that decide about them.
+    Service(Box<State>),
+    /// A node.
+    Node(Arc<Node>),
+    /// Who has an address.
+    Owner(AddressOwner),
+}
+
+impl Picture {
+    /// The same with something in it.
+    pub(in crate::api) fn of(self, content: Option<Content>) -> Self {
+        Self { content, ..self }
+    }
+}
+
+/// A read under way.
+pub(in crate::api) type Reading<'a> =
+    Pin<Box<dyn Future<Output = Result<Picture, ReadError>> + Send + 'a>>;
+
+/// Whoever can be asked: servers, or what stands for them in tests.
+pub(in crate::api) trait Source: Debug + Send + Sync + 'static {
+    /// Reads one thing.
+    fn read<'a>(&'a self, wanted: &'a Wanted, how: &'a How) -> Reading<'a>;
+
+    /// Waits up to `wait` until `consul` has an index above `index`, or the server knows no leader.
+    /// Gives a picture without content; `None` if no answer comes within `limit` more, or the servers
+    /// take no heartbeats.
+    fn heartbeat(
+        &self,
+        index: Index,
+        wait: Duration,
+        limit: Duration,
+    ) -> Pending<'_, Option<Picture>>;
+}

@@ -1,0 +1,104 @@
+//! What the catalog keeps of services and checks for their agents alone: see [`Rest`].
+//!
+//! **Invariant**: names are only added. What one release has kept, later ones give back.
+
+use super::{
+    Decode as _, Encode, HealthCheck, HealthCheckDefinition, Locality, Map, NodeService, Proxy,
+    ServiceConnect, Text, record,
+};
+use crate::msgpack::{Reader, Writer};
+use crate::types::Rest;
+
+record! {
+    /// What is kept of a service. Tags and metadata stand here only where an agent has said that
+    /// there are none: an empty list is not equal to none at all.
+    ServiceRest<'a> {
+        later {
+            "Connect" connect: ServiceConnect<'a>,
+            "Kind" kind: Text<'a>,
+            "Locality" locality: Option<Locality<'a>>,
+            "Meta" meta: Option<Map<'a, Text<'a>>>,
+            "Proxy" proxy: Proxy<'a>,
+            "SocketPath" socket_path: Text<'a>,
+            "Tags" tags: Option<Vec<Text<'a>>>,
+        }
+    }
+}
+
+record! {
+    /// What is kept of a check.
+    CheckRest<'a> {
+        later {
+            "Definition" definition: HealthCheckDefinition<'a>,
+            "ExposedPort" exposed_port: i64,
+            "Interval" interval: Text<'a>,
+            "Timeout" timeout: Text<'a>,
+        }
+    }
+}
+
+impl<'a> ServiceRest<'a> {
+    /// Of what an agent has sent.
+    pub(super) fn sent(service: &NodeService<'a>) -> Self {
+        // Tags that others may change are given back as a list in any case.
+        let tags = service.tags.as_ref();
+        let tags = tags.filter(|tags| tags.is_empty() && !service.enable_tag_override);
+        let meta = service.meta.as_ref().filter(|meta| meta.0.is_empty());
+        Self {
+            connect: service.connect.clone(),
+            kind: service.kind.clone(),
+            locality: service.locality.clone(),
+            meta: meta.cloned(),
+            proxy: service.proxy.clone(),
+            socket_path: service.socket_path.clone(),
+            tags: tags.cloned(),
+        }
+    }
+
+    /// What was kept.
+    pub(in crate::api) fn kept(rest: Option<&'a Rest>) -> Self {
+        // Nobody else writes these octets; were they damaged, an agent would write its service anew.
+        let read = |rest: &'a Rest| Self::read(&mut Reader::new(rest.octets()));
+        rest.map(read).and_then(Result::ok).unwrap_or_default()
+    }
+
+    /// What is to be kept.
+    pub(in crate::api) fn keep(&self) -> Option<Rest> {
+        if *self == Self::default() {
+            return None;
+        }
+        written(self)
+    }
+}
+
+impl<'a> CheckRest<'a> {
+    /// Of what an agent has sent.
+    pub(super) fn sent(check: &HealthCheck<'a>) -> Self {
+        Self {
+            definition: check.definition.clone().unmodelled(),
+            exposed_port: check.exposed_port,
+            interval: check.interval.clone(),
+            timeout: check.timeout.clone(),
+        }
+    }
+
+    /// What was kept.
+    pub(in crate::api) fn kept(rest: Option<&'a Rest>) -> Self {
+        let read = |rest: &'a Rest| Self::read(&mut Reader::new(rest.octets()));
+        rest.map(read).and_then(Result::ok).unwrap_or_default()
+    }
+
+    /// What is to be kept.
+    pub(super) fn keep(&self) -> Option<Rest> {
+        if *self == Self::default() {
+            return None;
+        }
+        written(self)
+    }
+}
+
+fn written(rest: &impl Encode) -> Option<Rest> {
+    let mut octets = Vec::new();
+    rest.write(&mut Writer::old(&mut octets));
+    Rest::new(octets)
+}
