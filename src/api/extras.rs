@@ -4,9 +4,7 @@
 
 use serde_json::Value;
 
-use super::wire::{
-    CheckRest, Decode as _, Encode as _, Locality, Map, Proxy, ServiceConnect, ServiceRest, json,
-};
+use super::wire::{Decode as _, Locality, Map, Proxy, ServiceConnect, ServiceRest, json};
 use crate::msgpack::{Reader, Writer};
 use crate::types::Rest;
 
@@ -41,23 +39,7 @@ pub struct ProxyError {
     reason: String,
 }
 
-/// What a check says besides: how its agent runs it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct CheckExtras {
-    /// Port at which a proxy lets the check through; 0 for none.
-    pub exposed_port: i64,
-    /// Time between runs, as text.
-    pub interval: String,
-    /// Longest time of a run, as text.
-    pub timeout: String,
-}
-
 impl ServiceExtras {
-    /// What was kept.
-    pub fn of(rest: Option<&Rest>) -> Self {
-        ServiceRest::kept(rest).into()
-    }
-
     /// What is to be kept; `None` where nothing was said.
     ///
     /// # Errors
@@ -74,13 +56,6 @@ impl ServiceExtras {
             ..self.into()
         };
         Ok(rest.keep())
-    }
-}
-
-impl CheckExtras {
-    /// What was kept.
-    pub fn of(rest: Option<&Rest>) -> Self {
-        CheckRest::kept(rest).into()
     }
 }
 
@@ -105,77 +80,12 @@ impl From<&ServiceExtras> for ServiceRest<'_> {
     }
 }
 
-impl From<ServiceRest<'_>> for ServiceExtras {
-    fn from(rest: ServiceRest<'_>) -> Self {
-        let locality = rest.locality;
-        Self {
-            empty_meta: rest.meta.is_some(),
-            empty_tags: rest.tags.is_some(),
-            kind: rest.kind.into_owned(),
-            native: rest.connect.native,
-            socket_path: rest.socket_path.into_owned(),
-            locality: locality.map(|it| (it.region.into_owned(), it.zone.into_owned())),
-            proxy: said_by(&rest.proxy),
-        }
-    }
-}
-
-fn said_by(proxy: &Proxy<'_>) -> ProxyExtras {
-    if *proxy == Proxy::default() {
-        return ProxyExtras::new();
-    }
-    let mut octets = Vec::new();
-    proxy.write(&mut Writer::old(&mut octets));
-    // It was read before, so it can be read.
-    match json::read(&mut Reader::new(&octets)).map(without_zeros) {
-        Ok(Value::Object(said)) => said,
-        _ => ProxyExtras::new(),
-    }
-}
-
-/// Leaves out fields that have the zero of their type, as the HTTP API does. `Config` is anybody's:
-/// there a zero may mean something.
-fn without_zeros(value: Value) -> Value {
-    let says_something = |value: &Value| match value {
-        Value::Null => false,
-        Value::Bool(value) => *value,
-        Value::Number(number) => number.as_f64() != Some(0.0),
-        Value::String(text) => !text.is_empty(),
-        Value::Array(items) => !items.is_empty(),
-        Value::Object(fields) => !fields.is_empty(),
-    };
-    match value {
-        Value::Array(items) => items.into_iter().map(without_zeros).collect(),
-        Value::Object(fields) => {
-            let fields = fields.into_iter().map(|(name, value)| {
-                let value = match &*name {
-                    "Config" => value,
-                    _ => without_zeros(value),
-                };
-                (name, value)
-            });
-            fields.filter(|(_, value)| says_something(value)).collect()
-        }
-        value => value,
-    }
-}
-
-impl From<CheckRest<'_>> for CheckExtras {
-    fn from(rest: CheckRest<'_>) -> Self {
-        Self {
-            exposed_port: rest.exposed_port,
-            interval: rest.interval.into_owned(),
-            timeout: rest.timeout.into_owned(),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::api::wire::RegisterRequest;
+    use crate::api::wire::{Encode as _, NodeService, RegisterRequest};
     use crate::catalog::Registration;
     use crate::types::{Address, Meta, Node, Service, Weights};
 
@@ -222,9 +132,10 @@ mod tests {
         let request = RegisterRequest::read(&mut Reader::new(&octets)).unwrap();
         let (_, arrived) = request.into_draft().unwrap().check().unwrap();
         assert_eq!(arrived.service, sent.service);
-        let shown = ServiceExtras::of(sent.service.unwrap().rest.as_ref());
-        let said = json!({"Config": {"a": 0}, "LocalServicePort": 1});
-        assert_eq!(Value::Object(shown.proxy), said);
+        let shown = json!(NodeService::plain(&sent.service.unwrap()));
+        let said =
+            json!({"Config": {"a": 0}, "LocalServicePort": 1, "MeshGateway": {}, "Expose": {}});
+        assert_eq!(shown["Proxy"], said);
     }
 
     #[test]

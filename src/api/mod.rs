@@ -39,7 +39,7 @@ mod selection;
 mod several;
 pub mod turns;
 pub mod views;
-mod wire;
+pub(crate) mod wire;
 
 pub use self::capacity::{Capacity, FullError};
 pub use self::coordinates::{CoordinateDraft, LocationDraft, LocationError, ServerLocations};
@@ -47,7 +47,7 @@ pub use self::draft::{
     CheckDraft, DeregistrationDraft, RegisterError, RegistrationDraft, ServiceDraft, warn_of_names,
 };
 pub use self::event::unsent;
-pub use self::extras::{CheckExtras, ProxyError, ProxyExtras, ServiceExtras};
+pub use self::extras::{ProxyError, ProxyExtras, ServiceExtras};
 pub use self::forward::{RemoteError, Servers};
 pub use self::keyring::{KeyAsking, PoolKeys, RELAY_FACTOR_MAX, RelayFactorError, mistakes};
 pub use self::locations::LOCATIONS_PERIOD;

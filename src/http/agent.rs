@@ -11,6 +11,7 @@ use axum::http::header::{HeaderName, HeaderValue};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
+use crate::api::wire::{AgentService, CoordinateRecord};
 use crate::clock;
 use crate::filter::{CheckRow, Filter, FilterError, RowKind, ServiceRow};
 use crate::gossip::tags;
@@ -21,8 +22,8 @@ use crate::local::{
 use crate::types::{Coordinate, RequestContext};
 
 use super::agent_body::{CheckBody, ServiceBody};
-use super::agent_shape::{AgentCheck, AgentMember, AgentService};
-use super::coordinate::CoordinateShape;
+use super::agent_shape::{AgentCheck, AgentMember};
+
 use super::error::ApiError;
 use super::extract::{Octets, Tail};
 use super::json::{self, Json};
@@ -30,7 +31,7 @@ use super::query::{Query, cut, parse_bool};
 use super::refusals::Caller;
 use super::routes::Routes;
 use super::select::filter_of;
-use super::shape::Pairs;
+
 use super::{
     Blocked, Shared, agent_about, agent_health, agent_members, agent_metrics, agent_monitor,
     agent_reports, reply,
@@ -62,10 +63,10 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 struct Itself<'a> {
     config: ItselfConfig<'a>,
     debug_config: &'a serde_json::Value,
-    coord: CoordinateShape,
+    coord: CoordinateRecord,
     member: Option<AgentMember<'a>>,
     stats: BTreeMap<String, BTreeMap<String, String>>,
-    meta: Pairs<'a>,
+    meta: BTreeMap<&'a str, &'a str>,
 }
 
 #[derive(Debug, Serialize)]
@@ -111,7 +112,7 @@ async fn itself(State(app): State<Shared>) -> Response {
         coord: (&coordinate).into(),
         member: own.map(AgentMember::new),
         stats,
-        meta: Pairs(&node.meta),
+        meta: node.meta.iter().collect(),
     };
     Json(shown).into_response()
 }

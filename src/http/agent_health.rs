@@ -6,11 +6,12 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
+use crate::api::wire::AgentService;
 use crate::local::{Health, Local, LocalState};
 use crate::types::Service;
 
 use super::Shared;
-use super::agent_shape::{AgentCheck, AgentService};
+use super::agent_shape::AgentCheck;
 use super::error::ApiError;
 use super::extract::Tail;
 use super::json::Json;

@@ -5,69 +5,8 @@ use std::sync::Arc;
 
 use serde::Serialize;
 
-use crate::api::ServiceExtras;
 use crate::local::LocalCheck;
-use crate::types::{Member, Service};
-
-use super::shape::{
-    AddressText, ConnectShape, LocalityShape, Pairs, ProxyShape, ServiceAddresses, WeightsShape,
-};
-
-/// A service of this agent.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct AgentService<'a> {
-    #[serde(skip_serializing_if = "String::is_empty")]
-    kind: String,
-    #[serde(rename = "ID")]
-    id: &'a str,
-    service: &'a str,
-    tags: &'a [Arc<str>],
-    meta: Pairs<'a>,
-    port: u16,
-    address: AddressText<'a>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    tagged_addresses: Option<ServiceAddresses<'a>>,
-    weights: WeightsShape,
-    enable_tag_override: bool,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    socket_path: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    proxy: Option<ProxyShape>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    connect: Option<ConnectShape>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    locality: Option<LocalityShape>,
-    /// Only where one service is asked for.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) content_hash: Option<String>,
-}
-
-impl<'a> AgentService<'a> {
-    /// Shows `service`, without its hash.
-    pub(crate) fn new(service: &'a Service) -> Self {
-        let extras = ServiceExtras::of(service.rest.as_ref());
-        Self {
-            kind: extras.kind,
-            id: service.id.as_str(),
-            service: service.name.as_str(),
-            tags: &service.tags,
-            meta: Pairs(&service.meta),
-            port: service.port,
-            address: AddressText(&service.address),
-            tagged_addresses: ServiceAddresses::of(service.tagged_addresses.as_deref()),
-            weights: service.weights.into(),
-            enable_tag_override: service.enable_tag_override,
-            socket_path: extras.socket_path,
-            proxy: Some(extras.proxy)
-                .filter(|said| !said.is_empty())
-                .map(ProxyShape),
-            connect: extras.native.then(|| ConnectShape::new(true)),
-            locality: extras.locality.map(LocalityShape::new),
-            content_hash: None,
-        }
-    }
-}
+use crate::types::Member;
 
 /// A check of this agent.
 #[derive(Debug, Serialize)]

@@ -22,7 +22,8 @@ use super::refusals::Caller;
 use super::reply::{self, Size};
 use super::routes::Routes;
 use super::select::{Selection, instances_of, is_cached};
-use super::shape::{Mapping, NodeShape, RowShape, Sequence, ServiceShape};
+use super::shape::{Mapping, Sequence};
+use crate::api::wire::{Node, NodeService, ServiceNode};
 
 /// Names the node whose agent has what was removed, and brings it back.
 const OWNER: HeaderName = HeaderName::from_static("x-herald-owner");
@@ -148,7 +149,7 @@ async fn nodes(
                     selection.takes_row(&NodeRow { node, datacenter })
                 });
             let nodes = selection.in_order(state, Some(&own), nodes, |entry| entry);
-            nodes.map(|entry| NodeShape::new(entry, &datacenter))
+            nodes.map(|entry| Node::new(entry, &datacenter))
         };
         json::to_vec(&Sequence(rows))
     })
@@ -218,7 +219,7 @@ async fn service(
                     })
                 });
             let rows = selection.in_order(state, Some(&own), rows, |(node, _)| node);
-            rows.map(|(node, instance)| RowShape::new(node, instance, &datacenter))
+            rows.map(|(node, instance)| ServiceNode::new(node, instance, &datacenter))
         };
         json::to_vec(&Sequence(rows))
     });
@@ -243,7 +244,7 @@ async fn connect(
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct NodeWith<'a, T> {
-    node: Option<NodeShape<'a>>,
+    node: Option<Node<'a>>,
     services: Option<T>,
 }
 
@@ -261,14 +262,10 @@ async fn node(
     reply::build(&app, answer, &context, size, move |state| {
         let found = find_node(state, &asked);
         json::to_vec(&found.map(|entry| NodeWith {
-            node: Some(NodeShape::new(entry, &datacenter)),
+            node: Some(Node::new(entry, &datacenter)),
             services: Some(Mapping(|| {
-                services_on(entry, &selection).map(|instance| {
-                    (
-                        instance.service.id.as_str(),
-                        ServiceShape::from(&**instance),
-                    )
-                })
+                services_on(entry, &selection)
+                    .map(|instance| (instance.service.id.as_str(), NodeService::new(instance)))
             })),
         }))
     })
@@ -289,10 +286,10 @@ async fn node_services(
     reply::build(&app, answer, &context, size, move |state| {
         let found = find_node(state, &asked);
         json::to_vec(&NodeWith {
-            node: found.map(|entry| NodeShape::new(entry, &datacenter)),
+            node: found.map(|entry| Node::new(entry, &datacenter)),
             services: found.map(|entry| -> Vec<_> {
                 services_on(entry, &selection)
-                    .map(|instance| ServiceShape::from(&**instance))
+                    .map(|instance| NodeService::new(instance))
                     .collect()
             }),
         })

@@ -5,9 +5,10 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
+use crate::api::wire::LocationRecord;
 use crate::api::{CoordinateDraft, LocationDraft, LocationError, ServerLocations};
-use crate::catalog::{NodeEntry, WatchKey};
-use crate::types::{Coordinate, NodeName, RequestContext};
+use crate::catalog::WatchKey;
+use crate::types::{NodeName, RequestContext};
 
 use super::Shared;
 use super::error::ApiError;
@@ -29,52 +30,6 @@ pub(crate) fn routes(routes: Routes) -> Routes {
         .write("/v1/coordinate/update", update)
 }
 
-/// A coordinate, in seconds.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct CoordinateShape {
-    vec: [f64; Coordinate::DIMENSIONS],
-    error: f64,
-    adjustment: f64,
-    height: f64,
-}
-
-impl From<&Coordinate> for CoordinateShape {
-    fn from(coordinate: &Coordinate) -> Self {
-        Self {
-            vec: coordinate.vector,
-            error: coordinate.error,
-            adjustment: coordinate.adjustment,
-            height: coordinate.height,
-        }
-    }
-}
-
-/// Where a node is. There are no network segments, so that the name of one is always empty.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct LocationShape<'a> {
-    node: &'a str,
-    segment: &'static str,
-    coord: CoordinateShape,
-}
-
-impl<'a> LocationShape<'a> {
-    fn new(node: &'a str, coordinate: &Coordinate) -> Self {
-        Self {
-            node,
-            segment: "",
-            coord: coordinate.into(),
-        }
-    }
-
-    /// `None` for a node whose coordinate nobody has told.
-    fn of(entry: &'a NodeEntry) -> Option<Self> {
-        let location = entry.location.as_ref()?;
-        Some(Self::new(entry.node.name.as_str(), &location.coordinate))
-    }
-}
-
 /// A datacenter with its servers.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -82,7 +37,7 @@ struct DatacenterShape<'a> {
     datacenter: &'a str,
     #[serde(rename = "AreaID")]
     area_id: &'static str,
-    coordinates: Vec<LocationShape<'a>>,
+    coordinates: Vec<LocationRecord<'a>>,
 }
 
 impl<'a> DatacenterShape<'a> {
@@ -92,7 +47,7 @@ impl<'a> DatacenterShape<'a> {
             datacenter: &known.datacenter,
             area_id: "wan",
             coordinates: servers
-                .map(|(node, coordinate)| LocationShape::new(node, coordinate))
+                .map(|(node, coordinate)| LocationRecord::new(node, coordinate))
                 .collect(),
         }
     }
@@ -122,7 +77,7 @@ async fn nodes(
     let response = reply::build(&app, answer, &context, Size::Large, move |state| {
         let rows = || {
             let nodes = state.nodes().filter(|_| !nowhere);
-            nodes.filter_map(|entry| LocationShape::of(entry))
+            nodes.filter_map(|entry| LocationRecord::of(entry))
         };
         json::to_vec(&Sequence(rows))
     });
@@ -150,7 +105,7 @@ async fn node(
     let location = entry
         .as_deref()
         .filter(|_| !nowhere)
-        .and_then(LocationShape::of);
+        .and_then(LocationRecord::of);
     let Some(location) = location else {
         return Ok(StatusCode::NOT_FOUND.into_response());
     };
@@ -219,6 +174,7 @@ mod tests {
     use super::super::extract::decode_body;
     use super::*;
     use crate::catalog::Location;
+    use crate::types::Coordinate;
 
     fn checked(text: &str) -> Result<Location, (u16, String)> {
         let refused = |error: ApiError| (error.status().as_u16(), error.text().to_owned());

@@ -1,15 +1,12 @@
 //! `/v1/health`: checks, and instances with the checks that decide about them.
 
-use std::sync::Arc;
-
 use axum::extract::State;
 use axum::response::Response;
-use serde::Serialize;
 
 use crate::api::{HealthFilter, by_check, hides_doubted};
 use crate::catalog::{self, CheckEntry, Instance, NodeEntry, WatchKey};
 use crate::filter::{HealthRow, RowKind, check_row};
-use crate::types::{Datacenter, NodeName, RequestContext, ServiceName, Status};
+use crate::types::{NodeName, RequestContext, ServiceName, Status};
 
 use super::Shared;
 use super::error::ApiError;
@@ -18,7 +15,8 @@ use super::query::Query;
 use super::reply::{self, Size};
 use super::routes::Routes;
 use super::select::{Selection, instances_of, is_cached};
-use super::shape::{CheckShape, NodeShape, Sequence, ServiceShape};
+use super::shape::Sequence;
+use crate::api::wire::{CheckServiceNode, HealthCheck};
 
 /// Adds the paths of this group.
 pub(crate) fn routes(routes: Routes) -> Routes {
@@ -27,28 +25,6 @@ pub(crate) fn routes(routes: Routes) -> Routes {
         .read_below("/v1/health/node/", node)
         .read_below("/v1/health/checks/", checks)
         .read_below("/v1/health/state/", state)
-}
-
-/// An instance with everything that decides about its health.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct HealthShape<'a> {
-    node: NodeShape<'a>,
-    service: ServiceShape<'a>,
-    checks: Vec<CheckShape<'a>>,
-}
-
-impl<'a> HealthShape<'a> {
-    fn new(node: &'a NodeEntry, instance: &'a Instance, datacenter: &'a Datacenter) -> Self {
-        let of_node = node.node_checks().map(|entry| (entry, None));
-        let own = instance.checks.iter().map(|entry| (entry, Some(instance)));
-        let shape = |(entry, owner): (&'a Arc<CheckEntry>, _)| CheckShape::new(node, entry, owner);
-        Self {
-            node: NodeShape::new(node, datacenter),
-            service: instance.into(),
-            checks: of_node.chain(own).map(shape).collect(),
-        }
-    }
 }
 
 /// `GET /v1/health/service/:service`: its instances with node and checks; blocks. With `?passing`
@@ -89,7 +65,7 @@ async fn service(
         let rows = || {
             let rows = all().filter(|(node, _)| !(hides && node.doubted));
             let rows = selection.in_order(state, Some(&own), rows, |(node, _)| node);
-            rows.map(|(node, instance)| HealthShape::new(node, instance, &datacenter))
+            rows.map(|(node, instance)| CheckServiceNode::new(node, instance, &datacenter))
         };
         super::json::to_vec(&Sequence(rows))
     });
@@ -120,7 +96,7 @@ async fn node(
             let node = state.node(&name).into_iter();
             node.flat_map(|node| node.checks().map(move |entry| check_on(node, entry)))
                 .filter(|(node, entry, owner)| takes_check(&selection, node, entry, *owner))
-                .map(|(node, entry, owner)| CheckShape::new(node, entry, owner))
+                .map(|(node, entry, owner)| HealthCheck::new(node, entry, owner))
         };
         super::json::to_vec(&Sequence(rows))
     })
@@ -155,7 +131,7 @@ async fn checks(
                 .filter(|(node, entry, owner)| takes_check(&selection, node, entry, *owner));
             let rows = by_check(rows, |(node, entry, _)| (node, entry));
             let rows = selection.in_order(state, Some(&own), rows, |(node, _, _)| node);
-            rows.map(|(node, entry, owner)| CheckShape::new(node, entry, owner))
+            rows.map(|(node, entry, owner)| HealthCheck::new(node, entry, owner))
         };
         super::json::to_vec(&Sequence(rows))
     })
@@ -197,7 +173,7 @@ async fn state(
                     .map(|(node, entry, owner)| (node, entry, owner.map(|owner| &**owner)))
                     .filter(|(node, entry, owner)| takes_check(&selection, node, entry, *owner));
                 let rows = selection.in_order(state, Some(&own), rows, |(node, _, _)| node);
-                rows.map(|(node, entry, owner)| CheckShape::new(node, entry, owner))
+                rows.map(|(node, entry, owner)| HealthCheck::new(node, entry, owner))
             };
             super::json::to_vec(&Sequence(rows))
         },

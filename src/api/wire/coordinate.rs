@@ -1,5 +1,7 @@
 //! Coordinates: where nodes are in the network.
 
+use serde::{Serialize, Serializer};
+
 use super::{Decode, DecodeError, Encode, QueryMeta, Text, record};
 use crate::catalog::NodeEntry;
 use crate::msgpack::{Reader, Writer};
@@ -8,7 +10,7 @@ use crate::types::Coordinate;
 /// The numbers of a place: as many as there are dimensions, or any other number of them, of which
 /// only the first ones are kept.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(in crate::api) struct Vector {
+pub(crate) struct Vector {
     numbers: [f64; Coordinate::DIMENSIONS],
     /// How many there were.
     count: usize,
@@ -16,7 +18,7 @@ pub(in crate::api) struct Vector {
 
 impl Vector {
     /// The numbers; none where there were too many, which is no place either.
-    pub(in crate::api) fn as_slice(&self) -> &[f64] {
+    pub(crate) fn as_slice(&self) -> &[f64] {
         self.numbers.get(..self.count).unwrap_or_default()
     }
 }
@@ -35,6 +37,12 @@ impl Decode<'_> for Vector {
     }
 }
 
+impl Serialize for Vector {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        out.collect_seq(self.as_slice())
+    }
+}
+
 impl Encode for Vector {
     fn write(&self, writer: &mut Writer<'_>) {
         let numbers = self.as_slice();
@@ -48,28 +56,28 @@ impl Encode for Vector {
 record! {
     /// A coordinate, in seconds.
     CoordinateRecord {
-        "Adjustment" adjustment: f64,
-        "Error" error: f64,
-        "Height" height: f64,
         "Vec" vector: Vector,
+        "Error" error: f64,
+        "Adjustment" adjustment: f64,
+        "Height" height: f64,
     }
 }
 
 record! {
     /// Where a node is. There are no network segments, so that the name of one is always empty.
     LocationRecord<'a> {
-        "Coord" coordinate: CoordinateRecord,
         "Node" node: Text<'a>,
         "Segment" segment: Text<'a>,
+        "Coord" coordinate: CoordinateRecord,
     }
 }
 
 record! {
     /// A datacenter with its servers.
     DatacenterRecord<'a> {
+        "Datacenter" datacenter: Text<'a>,
         "AreaID" area: Text<'a>,
         "Coordinates" servers: Vec<LocationRecord<'a>>,
-        "Datacenter" datacenter: Text<'a>,
     }
 }
 
@@ -109,7 +117,7 @@ impl From<&Coordinate> for CoordinateRecord {
 
 impl<'a> LocationRecord<'a> {
     /// Where the node of this name is.
-    pub(in crate::api) fn new(node: &'a str, coordinate: &Coordinate) -> Self {
+    pub(crate) fn new(node: &'a str, coordinate: &Coordinate) -> Self {
         Self {
             coordinate: coordinate.into(),
             node: node.into(),
@@ -118,7 +126,7 @@ impl<'a> LocationRecord<'a> {
     }
 
     /// `None` for a node whose coordinate nobody has told.
-    pub(in crate::api) fn of(entry: &'a NodeEntry) -> Option<Self> {
+    pub(crate) fn of(entry: &'a NodeEntry) -> Option<Self> {
         let location = entry.location.as_ref()?;
         Some(Self::new(entry.node.name.as_str(), &location.coordinate))
     }

@@ -12,14 +12,14 @@ use crate::types::{Address, CheckDefinition, CheckType, TaggedAddress};
 /// A port outside 0 to 65535. Nothing was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("Invalid port {0}: it must be between 0 and 65535")]
-pub(in crate::api) struct PortError(i64);
+pub(crate) struct PortError(i64);
 
 impl RegisterRequest<'_> {
     /// What is to be checked.
     ///
     /// # Errors
     /// A port is none.
-    pub(in crate::api) fn into_draft(self) -> Result<RegistrationDraft, PortError> {
+    pub(crate) fn into_draft(self) -> Result<RegistrationDraft, PortError> {
         let several = self.checks.into_iter().flatten();
         Ok(RegistrationDraft {
             datacenter: Some(self.datacenter.into_owned()),
@@ -37,7 +37,7 @@ impl RegisterRequest<'_> {
 
 impl DeregisterRequest<'_> {
     /// What is to be checked.
-    pub(in crate::api) fn into_draft(self) -> DeregistrationDraft {
+    pub(crate) fn into_draft(self) -> DeregistrationDraft {
         DeregistrationDraft {
             datacenter: Some(self.datacenter.into_owned()),
             node: self.node.into_owned(),

@@ -18,7 +18,7 @@ use crate::types::{
 
 impl Node<'_> {
     /// The node; `None` for a name that no node can have.
-    pub(in crate::api) fn into_model(self) -> Option<(NodeModel, Stamps)> {
+    pub(crate) fn into_model(self) -> Option<(NodeModel, Stamps)> {
         let model = NodeModel {
             id: self.id.parse().ok(),
             name: self.node.parse().ok()?,
@@ -32,7 +32,7 @@ impl Node<'_> {
 
 impl NodeService<'_> {
     /// The service; `None` for names that none can have.
-    pub(in crate::api) fn into_model(self) -> Option<(Service, Stamps)> {
+    pub(crate) fn into_model(self) -> Option<(Service, Stamps)> {
         let rest = ServiceRest::sent(&self).keep();
         let weights = self.weights.map(|it| (it.passing, it.warning));
         let model = Service {
@@ -54,7 +54,7 @@ impl NodeService<'_> {
 impl ServiceNode<'_> {
     /// The node and the service on it; `None` for names that none can have. When the node was
     /// changed is not said.
-    pub(in crate::api) fn into_models(self) -> Option<(NodeModel, Service, Stamps)> {
+    pub(crate) fn into_models(self) -> Option<(NodeModel, Service, Stamps)> {
         let node = NodeModel {
             id: self.id.parse().ok(),
             name: self.node.parse().ok()?,
@@ -88,16 +88,16 @@ impl ServiceNode<'_> {
 }
 
 /// A check with the node it is on, and what its row says of its service.
-pub(in crate::api) struct CheckModel {
-    pub(in crate::api) node: NodeName,
-    pub(in crate::api) check: Check,
-    pub(in crate::api) owner: Option<Owner>,
-    pub(in crate::api) stamps: Stamps,
+pub(crate) struct CheckModel {
+    pub(crate) node: NodeName,
+    pub(crate) check: Check,
+    pub(crate) owner: Option<Owner>,
+    pub(crate) stamps: Stamps,
 }
 
 impl HealthCheck<'_> {
     /// The check; `None` for names or a status that none can have.
-    pub(in crate::api) fn into_model(self) -> Option<CheckModel> {
+    pub(crate) fn into_model(self) -> Option<CheckModel> {
         let rest = CheckRest::sent(&self).keep();
         let definition = definition(self.definition);
         let defined = definition != CheckDefinition::default();
@@ -129,7 +129,7 @@ impl HealthCheck<'_> {
 
 impl LocationRecord<'_> {
     /// Where a node is; `None` for a name that no node can have, or numbers that are no place.
-    pub(in crate::api) fn into_model(self) -> Option<Location> {
+    pub(crate) fn into_model(self) -> Option<Location> {
         Some(Location {
             node: self.node.parse().ok()?,
             coordinate: self.coordinate.into_model()?,
@@ -139,7 +139,7 @@ impl LocationRecord<'_> {
 
 impl super::CoordinateRecord {
     /// The coordinate; `None` for numbers that are no place.
-    pub(in crate::api) fn into_model(self) -> Option<Coordinate> {
+    pub(crate) fn into_model(self) -> Option<Coordinate> {
         let vector = self.vector.as_slice();
         Coordinate::new(vector, self.error, self.adjustment, self.height).ok()
     }

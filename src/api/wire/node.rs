@@ -11,14 +11,14 @@ record! {
     /// A node.
     #[expect(clippy::struct_field_names, reason = "fields are named as on the wire")]
     Node<'a> {
-        "Address" address: Text<'a>,
-        "CreateIndex" create_index: u64,
-        "Datacenter" datacenter: Text<'a>,
         "ID" id: Text<'a>,
-        "Meta" meta: Option<Map<'a, Text<'a>>>,
-        "ModifyIndex" modify_index: u64,
         "Node" node: Text<'a>,
+        "Address" address: Text<'a>,
+        "Datacenter" datacenter: Text<'a>,
         "TaggedAddresses" tagged_addresses: Option<Map<'a, Text<'a>>>,
+        "Meta" meta: Option<Map<'a, Text<'a>>>,
+        "CreateIndex" create_index: u64,
+        "ModifyIndex" modify_index: u64,
     }
 }
 
@@ -38,64 +38,60 @@ record! {
 record! {
     /// A check.
     HealthCheck<'a> {
-        "CheckID" id: Text<'a>,
-        "CreateIndex" create_index: u64,
-        "Definition" definition: HealthCheckDefinition<'a>,
-        "ModifyIndex" modify_index: u64,
-        "Name" name: Text<'a>,
         "Node" node: Text<'a>,
+        "CheckID" id: Text<'a>,
+        "Name" name: Text<'a>,
+        "Status" status: Text<'a>,
         "Notes" notes: Text<'a>,
         "Output" output: Text<'a>,
         "ServiceID" service_id: Text<'a>,
         "ServiceName" service_name: Text<'a>,
-        "ServiceTags" service_tags: Option<Vec<Text<'a>>>,
-        "Status" status: Text<'a>,
+        "ServiceTags" service_tags: Option<Vec<Text<'a>>> => list,
         "Type" check_type: Text<'a>,
-        later {
-            "ExposedPort" exposed_port: i64,
-            "Interval" interval: Text<'a>,
-            "Timeout" timeout: Text<'a>,
-        }
+        "Interval" interval: Text<'a> [later] => omit_zero,
+        "Timeout" timeout: Text<'a> [later] => omit_zero,
+        "ExposedPort" exposed_port: i64 [later] => omit_zero,
+        "Definition" definition: HealthCheckDefinition<'a>,
+        "CreateIndex" create_index: u64,
+        "ModifyIndex" modify_index: u64,
     }
 }
 
 record! {
     /// What a check does, where the catalog is told; times are in nanoseconds.
     HealthCheckDefinition<'a> {
-        "AliasNode" alias_node: Text<'a>,
-        "AliasService" alias_service: Text<'a>,
-        "Body" body: Text<'a>,
-        "DeregisterCriticalServiceAfter" deregister_critical_service_after: i64,
-        "DockerContainerID" docker_container_id: Text<'a>,
-        "GRPC" grpc: Text<'a>,
-        "GRPCUseTLS" grpc_use_tls: bool,
-        "HTTP" http: Text<'a>,
-        "Header" header: Option<Map<'a, Vec<Text<'a>>>>,
-        "Interval" interval: i64,
-        "Method" method: Text<'a>,
-        "OutputMaxSize" output_octets_max: u64,
-        "ScriptArgs" script_args: Option<Vec<Text<'a>>>,
-        "Shell" shell: Text<'a>,
-        "TCP" tcp: Text<'a>,
-        "TLSSkipVerify" tls_skip_verify: bool,
-        "TTL" ttl: i64,
-        "Timeout" timeout: i64,
-        later {
-            "DisableRedirects" disable_redirects: bool,
-            "H2PING" h2ping: Text<'a>,
-            "H2PingUseTLS" h2ping_use_tls: bool,
-            "OSService" os_service: Text<'a>,
-            "SessionName" session_name: Text<'a>,
-            "TCPUseTLS" tcp_use_tls: bool,
-            "TLSServerName" tls_server_name: Text<'a>,
-            "UDP" udp: Text<'a>,
-        }
+        "Interval" interval: i64 => duration,
+        "Timeout" timeout: i64 => duration,
+        "DeregisterCriticalServiceAfter" deregister_critical_service_after: i64 => duration,
+        "HTTP" http: Text<'a> => omit_zero,
+        "Header" header: Option<Map<'a, Vec<Text<'a>>>> => omit_empty,
+        "Method" method: Text<'a> => omit_zero,
+        "TLSSkipVerify" tls_skip_verify: bool => omit_zero,
+        "TCP" tcp: Text<'a> => omit_zero,
+        "AliasNode" alias_node: Text<'a> => hidden,
+        "AliasService" alias_service: Text<'a> => hidden,
+        "Body" body: Text<'a> => hidden,
+        "DockerContainerID" docker_container_id: Text<'a> => hidden,
+        "GRPC" grpc: Text<'a> => hidden,
+        "GRPCUseTLS" grpc_use_tls: bool => hidden,
+        "OutputMaxSize" output_octets_max: u64 => hidden,
+        "ScriptArgs" script_args: Option<Vec<Text<'a>>> => hidden,
+        "Shell" shell: Text<'a> => hidden,
+        "TTL" ttl: i64 => hidden,
+        "DisableRedirects" disable_redirects: bool [later] => hidden,
+        "H2PING" h2ping: Text<'a> [later] => hidden,
+        "H2PingUseTLS" h2ping_use_tls: bool [later] => hidden,
+        "OSService" os_service: Text<'a> [later] => hidden,
+        "SessionName" session_name: Text<'a> [later] => hidden,
+        "TCPUseTLS" tcp_use_tls: bool [later] => hidden,
+        "TLSServerName" tls_server_name: Text<'a> [later] => hidden,
+        "UDP" udp: Text<'a> [later] => hidden,
     }
 }
 
 impl<'a> Node<'a> {
     /// As the catalog has it.
-    pub(in crate::api) fn new(entry: &'a NodeEntry, datacenter: &'a Datacenter) -> Self {
+    pub(crate) fn new(entry: &'a NodeEntry, datacenter: &'a Datacenter) -> Self {
         let node = &*entry.node;
         Self {
             address: node.address.to_string().into(),
@@ -112,7 +108,7 @@ impl<'a> Node<'a> {
 
 impl<'a> NodeInfo<'a> {
     /// As the catalog has it.
-    pub(in crate::api) fn new(entry: &'a NodeEntry, _: &'a Datacenter) -> Self {
+    pub(crate) fn new(entry: &'a NodeEntry, _: &'a Datacenter) -> Self {
         let node = &*entry.node;
         let check =
             |check| HealthCheck::new(entry, check, entry.owner_of(check).map(AsRef::as_ref));
@@ -130,7 +126,7 @@ impl<'a> NodeInfo<'a> {
 
 impl<'a> HealthCheck<'a> {
     /// As the catalog has it; `instance` is the one that it belongs to.
-    pub(in crate::api) fn new(
+    pub(crate) fn new(
         node: &'a NodeEntry,
         entry: &'a CheckEntry,
         instance: Option<&'a Instance>,

@@ -16,9 +16,7 @@ record! {
         "StaleIfError" stale_if_error: i64,
         "Token" token: Text<'a>,
         "UseCache" use_cache: bool,
-        later {
-            "PeerName" peer_name: Text<'a>,
-        }
+        "PeerName" peer_name: Text<'a> [later],
     }
 }
 

@@ -25,11 +25,9 @@ record! {
         "ServiceTags" service_tags: Option<Vec<Text<'a>>>,
         "Source" source: QuerySource<'a>,
         "TagFilter" tag_filter: bool,
-        later {
-            // Agents of herald: they take doubted nodes, which others are not shown.
-            "Doubted" doubted: bool,
-            "HealthFilterType" health_filter: i64,
-        }
+        // Agents of herald: they take doubted nodes, which others are not shown.
+        "Doubted" doubted: bool [later],
+        "HealthFilterType" health_filter: i64 [later],
         flatten { options: QueryOptions<'a> }
     }
 }

@@ -13,27 +13,23 @@ record! {
     /// What is kept of a service. Tags and metadata stand here only where an agent has said that
     /// there are none: an empty list is not equal to none at all.
     ServiceRest<'a> {
-        later {
-            "Connect" connect: ServiceConnect<'a>,
-            "Kind" kind: Text<'a>,
-            "Locality" locality: Option<Locality<'a>>,
-            "Meta" meta: Option<Map<'a, Text<'a>>>,
-            "Proxy" proxy: Proxy<'a>,
-            "SocketPath" socket_path: Text<'a>,
-            "Tags" tags: Option<Vec<Text<'a>>>,
-        }
+        "Connect" connect: ServiceConnect<'a> [later],
+        "Kind" kind: Text<'a> [later],
+        "Locality" locality: Option<Locality<'a>> [later],
+        "Meta" meta: Option<Map<'a, Text<'a>>> [later],
+        "Proxy" proxy: Proxy<'a> [later],
+        "SocketPath" socket_path: Text<'a> [later],
+        "Tags" tags: Option<Vec<Text<'a>>> [later],
     }
 }
 
 record! {
     /// What is kept of a check.
     CheckRest<'a> {
-        later {
-            "Definition" definition: HealthCheckDefinition<'a>,
-            "ExposedPort" exposed_port: i64,
-            "Interval" interval: Text<'a>,
-            "Timeout" timeout: Text<'a>,
-        }
+        "Definition" definition: HealthCheckDefinition<'a> [later],
+        "ExposedPort" exposed_port: i64 [later],
+        "Interval" interval: Text<'a> [later],
+        "Timeout" timeout: Text<'a> [later],
     }
 }
 
@@ -56,14 +52,14 @@ impl<'a> ServiceRest<'a> {
     }
 
     /// What was kept.
-    pub(in crate::api) fn kept(rest: Option<&'a Rest>) -> Self {
+    pub(crate) fn kept(rest: Option<&'a Rest>) -> Self {
         // Nobody else writes these octets; were they damaged, an agent would write its service anew.
         let read = |rest: &'a Rest| Self::read(&mut Reader::new(rest.octets()));
         rest.map(read).and_then(Result::ok).unwrap_or_default()
     }
 
     /// What is to be kept.
-    pub(in crate::api) fn keep(&self) -> Option<Rest> {
+    pub(crate) fn keep(&self) -> Option<Rest> {
         if *self == Self::default() {
             return None;
         }
@@ -83,7 +79,7 @@ impl<'a> CheckRest<'a> {
     }
 
     /// What was kept.
-    pub(in crate::api) fn kept(rest: Option<&'a Rest>) -> Self {
+    pub(crate) fn kept(rest: Option<&'a Rest>) -> Self {
         let read = |rest: &'a Rest| Self::read(&mut Reader::new(rest.octets()));
         rest.map(read).and_then(Result::ok).unwrap_or_default()
     }

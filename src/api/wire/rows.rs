@@ -11,7 +11,7 @@ use crate::types::NodeName;
 
 /// What the rows of an answer are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::api) enum Rows {
+pub(crate) enum Rows {
     /// `Catalog.ListNodes`.
     Nodes,
     /// `Catalog.ListServices`: names with tags.
@@ -73,7 +73,7 @@ impl Rows {
 ///
 /// # Errors
 /// [`DecodeError`]; some rows may be in the fragment.
-pub(in crate::api) fn read_answer<'a>(
+pub(crate) fn read_answer<'a>(
     octets: &'a [u8],
     rows: Rows,
     into: &mut Fragment,

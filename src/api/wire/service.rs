@@ -9,25 +9,23 @@ use crate::types::{Datacenter, Service};
 record! {
     /// A service on a node.
     NodeService<'a> {
-        "Address" address: Text<'a>,
-        "Connect" connect: ServiceConnect<'a>,
-        "CreateIndex" create_index: u64,
-        "EnableTagOverride" enable_tag_override: bool,
+        "Kind" kind: Text<'a> => omit_zero,
         "ID" id: Text<'a>,
-        "Kind" kind: Text<'a>,
-        "LocallyRegisteredAsSidecar" locally_registered_as_sidecar: bool,
-        "Meta" meta: Option<Map<'a, Text<'a>>>,
-        "ModifyIndex" modify_index: u64,
-        "Port" port: i64,
-        "Proxy" proxy: Proxy<'a>,
         "Service" service: Text<'a>,
-        "TaggedAddresses" tagged_addresses: Option<Map<'a, ServiceAddress<'a>>>,
-        "Tags" tags: Option<Vec<Text<'a>>>,
+        "Tags" tags: Option<Vec<Text<'a>>> => list,
+        "Address" address: Text<'a>,
+        "TaggedAddresses" tagged_addresses: Option<Map<'a, ServiceAddress<'a>>> => omit_empty,
+        "Meta" meta: Option<Map<'a, Text<'a>>>,
+        "Port" port: i64,
+        "SocketPath" socket_path: Text<'a> [later] => omit_zero,
         "Weights" weights: Option<Weights>,
-        later {
-            "Locality" locality: Option<Locality<'a>>,
-            "SocketPath" socket_path: Text<'a>,
-        }
+        "EnableTagOverride" enable_tag_override: bool,
+        "Proxy" proxy: Proxy<'a> => proxy,
+        "Connect" connect: ServiceConnect<'a>,
+        "Locality" locality: Option<Locality<'a>> [later] => omit_zero,
+        "CreateIndex" create_index: u64,
+        "ModifyIndex" modify_index: u64,
+        "LocallyRegisteredAsSidecar" locally_registered_as_sidecar: bool => hidden,
     }
 }
 
@@ -58,11 +56,9 @@ record! {
 record! {
     /// Whether a service is in a mesh by itself.
     ServiceConnect<'a> {
-        "Native" native: bool,
-        "SidecarService" sidecar_service: Raw<'a>,
-        later {
-            "PeerMeta" peer_meta: Part<'a>,
-        }
+        "Native" native: bool => omit_zero,
+        "SidecarService" sidecar_service: Raw<'a> => hidden,
+        "PeerMeta" peer_meta: Part<'a> [later] => hidden,
     }
 }
 
@@ -77,14 +73,12 @@ record! {
         "LocalServicePort" local_service_port: i64,
         "MeshGateway" mesh_gateway: MeshGateway<'a>,
         "Upstreams" upstreams: Raw<'a>,
-        later {
-            "AccessLogs" access_logs: Part<'a>,
-            "EnvoyExtensions" envoy_extensions: Raw<'a>,
-            "LocalServiceSocketPath" local_service_socket_path: Text<'a>,
-            "Mode" mode: Text<'a>,
-            "MutualTLSMode" mutual_tls_mode: Text<'a>,
-            "TransparentProxy" transparent: Part<'a>,
-        }
+        "AccessLogs" access_logs: Part<'a> [later],
+        "EnvoyExtensions" envoy_extensions: Raw<'a> [later],
+        "LocalServiceSocketPath" local_service_socket_path: Text<'a> [later],
+        "Mode" mode: Text<'a> [later],
+        "MutualTLSMode" mutual_tls_mode: Text<'a> [later],
+        "TransparentProxy" transparent: Part<'a> [later],
     }
 }
 
@@ -106,43 +100,39 @@ record! {
 record! {
     /// A service joined with its node.
     ServiceNode<'a> {
-        "Address" address: Text<'a>,
-        "CreateIndex" create_index: u64,
-        "Datacenter" datacenter: Text<'a>,
         "ID" id: Text<'a>,
-        "ModifyIndex" modify_index: u64,
         "Node" node: Text<'a>,
-        "NodeMeta" node_meta: Option<Map<'a, Text<'a>>>,
-        "ServiceAddress" service_address: Text<'a>,
-        "ServiceConnect" service_connect: ServiceConnect<'a>,
-        "ServiceEnableTagOverride" service_enable_tag_override: bool,
-        "ServiceID" service_id: Text<'a>,
-        "ServiceKind" service_kind: Text<'a>,
-        "ServiceMeta" service_meta: Option<Map<'a, Text<'a>>>,
-        "ServiceName" service_name: Text<'a>,
-        "ServicePort" service_port: i64,
-        "ServiceProxy" service_proxy: Proxy<'a>,
-        "ServiceTaggedAddresses" service_tagged_addresses: Option<Map<'a, ServiceAddress<'a>>>,
-        "ServiceTags" service_tags: Option<Vec<Text<'a>>>,
-        "ServiceWeights" service_weights: Weights,
+        "Address" address: Text<'a>,
+        "Datacenter" datacenter: Text<'a>,
         "TaggedAddresses" tagged_addresses: Option<Map<'a, Text<'a>>>,
-        later {
-            "ServiceLocality" service_locality: Option<Locality<'a>>,
-            "ServiceSocketPath" service_socket_path: Text<'a>,
-        }
+        "NodeMeta" node_meta: Option<Map<'a, Text<'a>>>,
+        "ServiceKind" service_kind: Text<'a>,
+        "ServiceID" service_id: Text<'a>,
+        "ServiceName" service_name: Text<'a>,
+        "ServiceTags" service_tags: Option<Vec<Text<'a>>> => list,
+        "ServiceAddress" service_address: Text<'a>,
+        "ServiceTaggedAddresses" service_tagged_addresses: Option<Map<'a, ServiceAddress<'a>>> => omit_empty,
+        "ServiceWeights" service_weights: Weights,
+        "ServiceMeta" service_meta: Option<Map<'a, Text<'a>>>,
+        "ServicePort" service_port: i64,
+        "ServiceSocketPath" service_socket_path: Text<'a> [later] => omit_zero,
+        "ServiceEnableTagOverride" service_enable_tag_override: bool,
+        "ServiceProxy" service_proxy: Proxy<'a> => proxy,
+        "ServiceConnect" service_connect: ServiceConnect<'a>,
+        "ServiceLocality" service_locality: Option<Locality<'a>> [later] => omit_zero,
+        "CreateIndex" create_index: u64,
+        "ModifyIndex" modify_index: u64,
     }
 }
 
 record! {
     /// A service with its node and the checks that decide about its health.
     CheckServiceNode<'a> {
-        "Checks" checks: Option<Vec<HealthCheck<'a>>>,
         "Node" node: Option<Node<'a>>,
         "Service" service: Option<NodeService<'a>>,
-        later {
-            // Told to agents of herald, which ask for it.
-            "Doubted" doubted: bool,
-        }
+        "Checks" checks: Option<Vec<HealthCheck<'a>>> => list,
+        // Told to agents of herald, which ask for it.
+        "Doubted" doubted: bool [later] => hidden,
     }
 }
 
@@ -150,7 +140,7 @@ impl<'a> NodeService<'a> {
     /// As the catalog has it. Agents compare it with what they have told: tags and metadata are nil
     /// where there are none, unless the agent has sent them empty, and no further addresses are an
     /// empty map. Tags that others may change they take over from here, as a list that is never nil.
-    pub(in crate::api) fn new(instance: &'a Instance) -> Self {
+    pub(crate) fn new(instance: &'a Instance) -> Self {
         Self {
             create_index: instance.create_index.0,
             modify_index: instance.modify_index.0,
@@ -159,7 +149,7 @@ impl<'a> NodeService<'a> {
     }
 
     /// The service itself, without its indexes.
-    pub(super) fn plain(service: &'a Service) -> Self {
+    pub(crate) fn plain(service: &'a Service) -> Self {
         let rest = ServiceRest::kept(service.rest.as_ref());
         Self {
             address: service.address.to_string().into(),
@@ -183,7 +173,7 @@ impl<'a> NodeService<'a> {
     }
 
     /// Whether it says anything of a mesh, which is kept, but has no effect.
-    pub(in crate::api) fn is_in_mesh(&self) -> bool {
+    pub(crate) fn is_in_mesh(&self) -> bool {
         let ServiceConnect {
             native,
             sidecar_service,
@@ -199,7 +189,7 @@ impl<'a> NodeService<'a> {
 
 impl<'a> ServiceNode<'a> {
     /// As the catalog has it.
-    pub(in crate::api) fn new(
+    pub(crate) fn new(
         entry: &'a NodeEntry,
         instance: &'a Instance,
         datacenter: &'a Datacenter,
@@ -236,7 +226,7 @@ impl<'a> ServiceNode<'a> {
 
 impl<'a> CheckServiceNode<'a> {
     /// As the catalog has it: first the checks of the node, then those of the instance.
-    pub(in crate::api) fn new(
+    pub(crate) fn new(
         entry: &'a NodeEntry,
         instance: &'a Instance,
         datacenter: &'a Datacenter,
@@ -295,5 +285,50 @@ record! {
     /// A service of which only the name is told.
     Named<'a> {
         "Name" name: Text<'a>,
+    }
+}
+
+record! {
+    /// A service as its own agent shows it.
+    AgentService<'a> {
+        "Kind" kind: Text<'a> => omit_zero,
+        "ID" id: Text<'a>,
+        "Service" service: Text<'a>,
+        "Tags" tags: Option<Vec<Text<'a>>> => list,
+        "Meta" meta: Map<'a, Text<'a>>,
+        "Port" port: i64,
+        "Address" address: Text<'a>,
+        "TaggedAddresses" tagged_addresses: Option<Map<'a, ServiceAddress<'a>>> => omit_empty,
+        "Weights" weights: Option<Weights>,
+        "EnableTagOverride" enable_tag_override: bool,
+        "SocketPath" socket_path: Text<'a> => omit_zero,
+        "Proxy" proxy: Proxy<'a> => filled_proxy,
+        "Connect" connect: ServiceConnect<'a> => omit_zero,
+        "Locality" locality: Option<Locality<'a>> => omit_zero,
+        "ContentHash" content_hash: Option<String> => omit_zero,
+    }
+}
+
+impl<'a> AgentService<'a> {
+    /// Shows `service`, without its hash.
+    pub(crate) fn new(service: &'a Service) -> Self {
+        let row = NodeService::plain(service);
+        Self {
+            kind: row.kind,
+            id: row.id,
+            service: row.service,
+            tags: row.tags,
+            meta: row.meta.unwrap_or_default(),
+            port: row.port,
+            address: row.address,
+            tagged_addresses: row.tagged_addresses,
+            weights: row.weights,
+            enable_tag_override: row.enable_tag_override,
+            socket_path: row.socket_path,
+            proxy: row.proxy,
+            connect: row.connect,
+            locality: row.locality,
+            content_hash: None,
+        }
     }
 }

@@ -39,4 +39,4 @@ record! {
 }
 
 /// The method that takes a [`HeartbeatRequest`] and gives a [`QueryMeta`]. Consul does not have it.
-pub(in crate::api) const HEARTBEAT: &str = "Status.Heartbeat";
+pub(crate) const HEARTBEAT: &str = "Status.Heartbeat";

@@ -10,26 +10,26 @@ use crate::msgpack::{ReadError, Reader, Writer};
 const ENTRIES_MAX: usize = 4_096;
 
 /// Text that may be anything that Go calls a string: octets that are no UTF-8 are replaced.
-pub(in crate::api) type Text<'a> = Cow<'a, str>;
+pub(crate) type Text<'a> = Cow<'a, str>;
 
-/// A map from text, in the order in which it came; written in the order of keys.
-#[derive(Clone, Debug, PartialEq)]
-pub(in crate::api) struct Map<'a, T>(pub(in crate::api) Vec<(Text<'a>, T)>);
+/// A map from text. JSON keeps its order, msgpack sorts the keys.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Map<'a, T>(pub(crate) Vec<(Text<'a>, T)>);
 
 /// A request that cannot be read. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("codec.decoder: field {field:?}: {reason}")]
-pub(in crate::api) struct DecodeError {
+pub(crate) struct DecodeError {
     /// The innermost field that is wrong; empty for the request itself.
-    pub(in crate::api) field: &'static str,
+    pub(crate) field: &'static str,
     /// What is wrong.
     #[source]
-    pub(in crate::api) reason: Mistake,
+    pub(crate) reason: Mistake,
 }
 
 /// What is wrong with a field.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(in crate::api) enum Mistake {
+pub(crate) enum Mistake {
     /// It is not what it should be.
     #[error(transparent)]
     Read(#[from] ReadError),
@@ -63,7 +63,7 @@ fn bounded(count: usize) -> Result<usize, Mistake> {
 
 impl DecodeError {
     /// Names the field, unless an inner one is named already.
-    pub(in crate::api) fn at(mut self, field: &'static str) -> Self {
+    pub(crate) fn at(mut self, field: &'static str) -> Self {
         if self.field.is_empty() {
             self.field = field;
         }
@@ -72,20 +72,20 @@ impl DecodeError {
 }
 
 /// What can be read from a field; nil is the zero of its type.
-pub(in crate::api) trait Decode<'a>: Sized {
+pub(crate) trait Decode<'a>: Sized {
     /// # Errors
     /// The value is of another kind, or out of range.
     fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError>;
 }
 
 /// What can be written to a field.
-pub(in crate::api) trait Encode {
+pub(crate) trait Encode {
     /// Appends one value.
     fn write(&self, writer: &mut Writer<'_>);
 }
 
 /// A structure whose fields stand in a map.
-pub(in crate::api) trait Fields<'a>: Default {
+pub(crate) trait Fields<'a>: Default {
     /// Reads the value of `key` if it is one of its own; whether it was.
     ///
     /// # Errors
@@ -95,61 +95,6 @@ pub(in crate::api) trait Fields<'a>: Default {
     fn give<'s>(&'s self, fields: &mut Vec<(&'static str, &'s dyn Encode)>);
 }
 
-/// Reads a map into a structure.
-///
-/// # Errors
-/// [`DecodeError`].
-pub(in crate::api) fn read_fields<'a, T: Fields<'a>>(
-    reader: &mut Reader<'a>,
-) -> Result<T, DecodeError> {
-    let mut fields = T::default();
-    for _ in 0..reader.map()? {
-        let key = reader.octets()?;
-        if !fields.take(key, reader)? {
-            reader.skip()?;
-        }
-    }
-    Ok(fields)
-}
-
-/// Whether a field has the zero of its type, as Go writes where nothing was set.
-pub(in crate::api) fn is_zero<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
-}
-
-/// Writes a structure that takes in others as a map with its keys in order.
-pub(in crate::api) fn write_fields<'a>(record: &impl Fields<'a>, writer: &mut Writer<'_>) {
-    let mut fields = Vec::with_capacity(24);
-    record.give(&mut fields);
-    fields.sort_unstable_by_key(|(key, _)| *key);
-    writer.map(fields.len());
-    for (key, value) in fields {
-        writer.text(key);
-        value.write(writer);
-    }
-}
-
-/// Fails to compile where keys are not in the order in which they are written.
-pub(in crate::api) const fn assert_in_order(keys: &[&str]) {
-    let mut rest = keys;
-    while let [first, others @ ..] = rest {
-        if let [second, ..] = others {
-            assert!(is_before(first.as_bytes(), second.as_bytes()));
-        }
-        rest = others;
-    }
-}
-
-const fn is_before(mut one: &[u8], mut other: &[u8]) -> bool {
-    while let ([a, one_rest @ ..], [b, other_rest @ ..]) = (one, other) {
-        if *a != *b {
-            return *a < *b;
-        }
-        (one, other) = (one_rest, other_rest);
-    }
-    one.is_empty() && !other.is_empty()
-}
-
 impl<'a> Decode<'a> for Text<'a> {
     fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
         Ok(String::from_utf8_lossy(reader.octets()?))
@@ -157,6 +102,18 @@ impl<'a> Decode<'a> for Text<'a> {
 }
 
 impl Encode for Text<'_> {
+    fn write(&self, writer: &mut Writer<'_>) {
+        writer.text(self);
+    }
+}
+
+impl Decode<'_> for String {
+    fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        Text::read(reader).map(Text::into_owned)
+    }
+}
+
+impl Encode for String {
     fn write(&self, writer: &mut Writer<'_>) {
         writer.text(self);
     }
@@ -297,7 +254,7 @@ impl<T: Encode> Encode for Map<'_, T> {
 /// A structure that is carried as it came, or nothing where all of its fields have their zero: agents
 /// write those too.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(in crate::api) struct Part<'a>(Raw<'a>);
+pub(crate) struct Part<'a>(pub(super) Raw<'a>);
 
 impl<'a> Decode<'a> for Part<'a> {
     fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
@@ -339,11 +296,11 @@ fn is_zero_value(reader: &mut Reader<'_>) -> Result<bool, DecodeError> {
 
 /// A value that is carried as it came; nothing is nil.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(in crate::api) struct Raw<'a>(&'a [u8]);
+pub(crate) struct Raw<'a>(pub(super) &'a [u8]);
 
 impl Raw<'_> {
     /// Whether it is nil, an empty list or an empty map.
-    pub(in crate::api) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         matches!(self.0, [] | [0x80 | 0x90])
     }
 }

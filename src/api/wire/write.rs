@@ -8,7 +8,7 @@ use crate::types::Check;
 impl<'a> RegisterRequest<'a> {
     /// All but the datacenter and the token. One check stands in a field of its own, as agents of
     /// the reference write it.
-    pub(in crate::api) fn new(registration: &'a Registration) -> Self {
+    pub(crate) fn new(registration: &'a Registration) -> Self {
         let node = &registration.node;
         let service = registration.service.as_ref();
         let check = |check: &'a Check| {
@@ -34,7 +34,7 @@ impl<'a> RegisterRequest<'a> {
 
 impl<'a> DeregisterRequest<'a> {
     /// All but the datacenter and the token.
-    pub(in crate::api) fn new(what: &'a Deregistration) -> Self {
+    pub(crate) fn new(what: &'a Deregistration) -> Self {
         let (node, service_id, check_id) = match what {
             Deregistration::Node(node) => (node, "", ""),
             Deregistration::Service(node, id) => (node, id.as_str(), ""),
