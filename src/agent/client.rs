@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use crate::api::{Api, Servers, Views};
-use crate::catalog::open_client;
+use crate::catalog::{Reader, open_client};
 use crate::config::Config;
 use crate::dns::Freshness;
 use crate::gossip::membership::Membership;
@@ -24,17 +24,17 @@ pub(super) fn open_api(
     freshness: &Arc<Freshness>,
     metrics: &Metrics,
     tasks: &Tasks,
-) -> (Api, Option<Views>) {
+) -> (Api, Reader, Option<Views>) {
     let servers = Servers::new(&config.calls, metrics, tasks);
     servers.keep_spread(tasks);
     let (writer, reader) = open_client();
-    let api = Api::through(config.api.clone(), reader, servers.clone());
+    let api = Api::through(config.api.clone(), servers.clone());
     let freshness = Arc::clone(freshness);
     let heard = move |ago| {
         freshness.heard(ago);
         freshness.set_loaded();
     };
-    let views = api.start_views(writer, heard, metrics, tasks);
+    let views = api.start_views(writer, reader.clone(), heard, metrics, tasks);
     let woken = views.clone();
     let datacenter = config.identity.datacenter.clone();
     follow(&membership.lan, datacenter, tasks, move |found| {
@@ -50,7 +50,7 @@ pub(super) fn open_api(
     });
     let node = config.identity.node.clone();
     api.report_location(node, membership.lan.clone(), tasks);
-    (api, views)
+    (api, reader, views)
 }
 
 /// Has the services of this node told to servers that come: they may know nothing of it.

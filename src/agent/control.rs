@@ -167,7 +167,7 @@ impl AgentControl {
     /// Its place in the cluster.
     fn cluster(&self) -> Group {
         let leader = self.api.leader();
-        let (Ok(leader), Ok(datacenters)) = (leader, self.api.datacenters(self.pool(true))) else {
+        let (Ok(leader), Ok(datacenters)) = (leader, self.api.datacenters()) else {
             let servers = self.api.known_servers().unwrap_or(0);
             return group([
                 ("acl", "disabled".to_owned()),

@@ -17,7 +17,7 @@ pub(super) fn follow(reloader: &Arc<Reloader>, api: &Api, membership: &Membershi
     tasks.spawn(async move {
         let mut changed = wan.members_changed();
         loop {
-            if let Ok(known) = api.datacenters(Some(&wan)) {
+            if let Ok(known) = api.datacenters() {
                 // The local one is first.
                 let mut others: Vec<_> = known.into_iter().skip(1).collect();
                 // Their order by distance is nothing to DNS.

@@ -36,8 +36,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::Api;
-use crate::api::methods::Methods;
+use crate::api::{Api, Methods};
 use crate::config::{Config, NodeIdFileError};
 use crate::control::{Control, Leaving, Reloading};
 use crate::gossip::membership::Membership;
@@ -68,8 +67,6 @@ pub const REVISION: &str = match option_env!("HERALD_REVISION") {
 
 /// Longest time for requests and queries in progress when the agent stops.
 const DRAIN_FRONT: Duration = Duration::from_millis(1_400);
-/// Large answers of the agent RPC that are written at a time: each takes a thread and much memory.
-const LARGE_ANSWERS_MAX: usize = 4;
 /// Longest time for another server to take the lead over.
 const HAND_OVER: Duration = Duration::from_millis(500);
 /// Longest time for each further layer.
@@ -327,9 +324,9 @@ async fn start_parts(
     datacenters::follow(&reloader, &api, &membership, &layers.middle);
     networks::follow(&reloader, &layers.middle);
     let events = events::start(membership.lan.events(), local.clone(), &layers.middle);
-    let methods = Methods::new(api.clone(), membership.clone(), LARGE_ANSWERS_MAX);
+    let methods = Methods::new(api.clone(), membership.clone());
     let handlers = handlers(methods, raft.as_ref());
-    let reader = api.reader().clone();
+    let reader = opened.reader;
     let dependencies = http::Dependencies {
         api,
         control,

@@ -12,6 +12,7 @@ use crate::{catalog, dns, leader, raft};
 /// The way to shared state, and DNS, which answers from it.
 pub(super) struct Opened {
     pub(super) api: Api,
+    pub(super) reader: catalog::Reader,
     /// This server's part in the cluster; `None` on a client agent.
     pub(super) raft: Option<raft::Raft>,
     /// What DNS is told of the state that it answers from.
@@ -74,12 +75,13 @@ pub(super) async fn open(
     let Some(server) = server else {
         let freshness = Arc::new(dns::Freshness::new());
         let tasks = &layers.middle;
-        let (api, views) = client::open_api(config, membership, &freshness, metrics, tasks);
+        let (api, reader, views) = client::open_api(config, membership, &freshness, metrics, tasks);
         let behind = views.map_or(dns::Behind::Nobody, dns::Behind::Servers);
-        let memory = (api.reader().clone(), Arc::clone(&freshness));
+        let memory = (reader.clone(), Arc::clone(&freshness));
         let dns = answers::start(config, memory, behind, metrics, &layers.front).await?;
         return Ok(Opened {
             api,
+            reader,
             raft: None,
             freshness,
             dns,
@@ -88,7 +90,7 @@ pub(super) async fn open(
     let peers = servers::peers(&membership.lan);
     let (writer, reader) = (server.writer, server.reader);
     let raft = raft::start(server.storage, writer, peers, metrics, &layers.back).await?;
-    let api = Api::new(bounds, reader.clone(), raft.clone());
+    let api = Api::new(bounds, reader.clone(), raft.clone()).in_pools(Some(membership.clone()));
     let capacity = api.capacity();
     capacity.set_octets_max(config.catalog_octets_max);
     capacity.show(metrics);
@@ -97,7 +99,13 @@ pub(super) async fn open(
     let node = config.identity.node.clone();
     api.report_location(node, membership.lan.clone(), &layers.middle);
     let (reconciled, lan) = (config.leader.clone(), membership.lan.clone());
-    leader::start(reconciled, lan, reader, raft.clone(), &layers.middle);
+    leader::start(
+        reconciled,
+        lan,
+        reader.clone(),
+        raft.clone(),
+        &layers.middle,
+    );
     servers::start(config, &membership.lan, &raft, &layers.middle).await;
     let datacenter = config.identity.datacenter.clone();
     servers::follow_kinds(datacenter, &membership.lan, &api, &layers.middle);
@@ -105,6 +113,7 @@ pub(super) async fn open(
     streaming::warn(&membership.lan, &layers.middle);
     Ok(Opened {
         api,
+        reader,
         raft: Some(raft),
         freshness: server.freshness,
         dns: server.dns,

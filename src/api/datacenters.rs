@@ -3,38 +3,20 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{Api, NoServers, ReadError};
-use crate::gossip::pool::Pool;
+use super::server::Server;
 use crate::types::{Datacenter, Member, MemberStatus};
 
-impl Api {
-    /// Names of all known datacenters: the local one first, then by the estimated round-trip time
-    /// to the server in the middle of each, and by name where none is known. `wan` is the pool of
-    /// all datacenters; without one only the local one is known. Servers that failed still count,
-    /// those that left do not.
-    ///
-    /// # Errors
-    /// This is a client agent: see [`Api::find_datacenters`].
-    pub fn datacenters(&self, wan: Option<&Pool>) -> Result<Vec<Datacenter>, NoServers> {
-        self.raft()?;
+impl Server {
+    /// Lists the known datacenters: the local one, then by the median round-trip time to their servers,
+    /// then by name. Servers that failed still count; those that left do not.
+    pub(super) fn datacenters(&self) -> Vec<Datacenter> {
         let local = self.config.datacenter.clone();
-        let Some(pool) = wan else {
-            return Ok(vec![local]);
+        let Some(pool) = self.wan() else {
+            return vec![local];
         };
         let here = pool.coordinate();
         let distance = |name: &str| Some(here.distance(&pool.coordinate_of(name)?));
-        Ok(in_order(local, &pool.members(), distance))
-    }
-
-    /// The same, asked of a server on a client agent.
-    ///
-    /// # Errors
-    /// [`ReadError`].
-    pub async fn find_datacenters(&self, wan: Option<&Pool>) -> Result<Vec<Datacenter>, ReadError> {
-        match &self.remote {
-            Some(remote) => remote.datacenters().await,
-            None => Ok(self.datacenters(wan)?),
-        }
+        in_order(local, &pool.members(), distance)
     }
 }
 

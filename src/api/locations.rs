@@ -1,16 +1,16 @@
 //! Gathers the coordinates of nodes and writes them together: each agent sends its own every few
 //! seconds, and a command for each would fill the log with them.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
 use rand::RngExt;
-use tokio::sync::Notify;
 
-use super::{Api, ProposeError, WriteError};
+use super::methods::coordinate::Update;
+use super::pending::PendingLocations;
+use super::server::Server;
+use super::{Api, MethodError};
 use crate::catalog::{Location, Operation};
 use crate::clock;
 use crate::gossip::pool::Pool;
@@ -20,10 +20,6 @@ use crate::types::{Coordinate, NodeName, RequestContext};
 
 /// Least time between two writes of coordinates; what comes in between waits.
 pub const LOCATIONS_PERIOD: Duration = Duration::from_secs(5);
-/// Nodes whose coordinates may wait.
-const NODES_MAX: usize = 16_384;
-/// Coordinates in one command: bounds its size in the log.
-const COMMAND_MAX: usize = 512;
 /// Least time between two coordinates of one agent.
 const REPORT_INTERVAL: Duration = Duration::from_secs(15);
 /// A coordinate that has moved less than this since its last report has settled.
@@ -34,105 +30,29 @@ const SKIPS_MAX: u32 = 3;
 /// Coordinates that all agents of a datacenter together send in a second.
 const REPORTS_PER_SECOND: u64 = 64;
 
-/// Coordinates that wait to be written: the newest one of each node.
-#[derive(Debug, Default)]
-pub(super) struct Waiting {
-    newest: Mutex<BTreeMap<NodeName, Coordinate>>,
-    filled: Notify,
-}
-
-impl Waiting {
-    /// Keeps the newest coordinate of a node.
-    ///
-    /// # Errors
-    /// Too many wait; nothing changed.
-    fn put(&self, location: Location) -> Result<(), ProposeError> {
-        let mut newest = self.lock();
-        let full = newest.len() >= NODES_MAX;
-        match newest.entry(location.node) {
-            Entry::Vacant(_) if full => return Err(ProposeError::Busy { limit: NODES_MAX }),
-            Entry::Vacant(entry) => drop(entry.insert(location.coordinate)),
-            Entry::Occupied(mut entry) => drop(entry.insert(location.coordinate)),
-        }
-        self.filled.notify_one();
-        Ok(())
-    }
-
-    /// Takes up to [`COMMAND_MAX`] of them, in the order of names.
-    fn take(&self) -> Vec<Location> {
-        let mut newest = self.lock();
-        let taken = std::iter::from_fn(|| newest.pop_first());
-        let locations = taken.map(|(node, coordinate)| Location { node, coordinate });
-        locations.take(COMMAND_MAX).collect()
-    }
-
-    /// Takes back what could not be written, unless there is something newer.
-    fn give_back(&self, locations: Vec<Location>) {
-        let mut newest = self.lock();
-        for Location { node, coordinate } in locations {
-            newest.entry(node).or_insert(coordinate);
-        }
-    }
-
-    fn len(&self) -> usize {
-        self.lock().len()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeName, Coordinate>> {
-        self.newest.lock().expect("no holder of this lock panics")
-    }
-}
-
 impl Api {
-    /// Has the coordinate of a node written, within [`LOCATIONS_PERIOD`] or so. Of several for one
-    /// node the newest counts; one for a node that the catalog does not have is dropped then.
-    ///
-    /// # Errors
-    /// [`WriteError`]: nothing will be written.
-    pub fn locate(&self, context: &RequestContext, location: Location) -> Result<(), WriteError> {
-        self.check_datacenter(context)
-            .ok_or(WriteError::NoPathToDatacenter)?;
-        self.raft()?;
-        Ok(self.waiting.put(location)?)
-    }
-
-    /// The same on any agent: a client agent has a server write it.
-    ///
-    /// # Errors
-    /// [`WriteError`]: nothing will be written.
-    pub async fn tell_location(
-        &self,
-        context: &RequestContext,
-        location: Location,
-    ) -> Result<(), WriteError> {
-        match &self.remote {
-            Some(remote) => Ok(remote.locate(context, &location).await?),
-            None => self.locate(context, location),
-        }
-    }
-
-    /// Starts to write the coordinates that [`Api::locate`] takes: the first one at once, then
+    /// Starts to write the coordinates that agents report: the first one at once, then
     /// all that have gathered once in every `period`.
     pub fn write_locations(&self, period: Duration, metrics: &Metrics, tasks: &Tasks) {
-        let waiting = Arc::clone(&self.waiting);
+        let Ok(server) = self.server().cloned() else {
+            return;
+        };
+        let waiting = Arc::clone(&server.pending);
         show_waiting(&waiting, metrics);
         let failures: Counter = metrics.register(
             "directory_coordinates_failures",
             "Writes of coordinates that failed and were repeated",
             Counter::default(),
         );
-        let api = self.clone();
+
         tasks.spawn(async move {
             let mut told = false;
             loop {
                 waiting.filled.notified().await;
                 let next = clock::now() + period;
-                match api.flush().await {
+                match flush(&server).await {
                     Ok(()) => told = false,
-                    // Where there is no server to ask, nothing is wrong with the coordinate.
-                    Err(error @ WriteError::NoServers(_)) => {
-                        tracing::debug!("the coordinate of this node was not taken: {error}");
-                    }
+
                     Err(error) => {
                         failures.inc();
                         if !std::mem::replace(&mut told, true) {
@@ -153,7 +73,7 @@ impl Api {
         tasks.spawn(async move { api.report(node, look).await });
     }
 
-    /// The same from a `look` at the number of members and the coordinate.
+    /// Reports what each `look` gives: the number of members and the coordinate.
     async fn report(&self, node: NodeName, look: impl Fn() -> (usize, Coordinate)) {
         let context = RequestContext::default();
         let mut told = false;
@@ -169,10 +89,10 @@ impl Api {
                 continue;
             }
             let location = Location { node, coordinate };
-            match self.tell_location(&context, location).await {
+            match self.write(&context, Update(location)).await {
                 Ok(()) => (told, reported, skips) = (false, Some(coordinate), 0),
                 // Where there is no server to ask, nothing is wrong with the coordinate.
-                Err(error @ WriteError::NoServers(_)) => {
+                Err(error @ MethodError::NoServers) => {
                     tracing::debug!("the coordinate of this node was not taken: {error}");
                 }
                 Err(error) => {
@@ -180,22 +100,6 @@ impl Api {
                         tracing::warn!("the coordinate of this node was not taken: {error}");
                     }
                 }
-            }
-        }
-    }
-
-    /// Writes all that wait.
-    async fn flush(&self) -> Result<(), WriteError> {
-        let context = RequestContext::default();
-        loop {
-            let locations = self.waiting.take();
-            if locations.is_empty() {
-                return Ok(());
-            }
-            let operation = Operation::Locate(locations.clone());
-            if let Err(error) = self.write(&context, vec![operation]).await {
-                self.waiting.give_back(locations);
-                return Err(error);
             }
         }
     }
@@ -209,7 +113,7 @@ fn interval(members: usize) -> Duration {
 
 /// Shows how many wait. Does not keep them.
 #[expect(clippy::cast_precision_loss, reason = "a figure to be shown")]
-fn show_waiting(waiting: &Arc<Waiting>, metrics: &Metrics) {
+fn show_waiting(waiting: &Arc<PendingLocations>, metrics: &Metrics) {
     let waiting = Arc::downgrade(waiting);
     let help = "Nodes whose coordinates wait to be written";
     metrics.show("directory_coordinates_waiting", help, move || {
@@ -217,10 +121,28 @@ fn show_waiting(waiting: &Arc<Waiting>, metrics: &Metrics) {
     });
 }
 
+/// Commits all pending coordinates. Their senders were authorized one by one.
+async fn flush(server: &Server) -> Result<(), MethodError> {
+    loop {
+        let locations = server.pending.take();
+        if locations.is_empty() {
+            return Ok(());
+        }
+        let operations = vec![Operation::Locate(locations.clone())];
+        if let Err(error) = server.commit(&RequestContext::default(), operations).await {
+            server.pending.give_back(locations);
+            return Err(error);
+        }
+    }
+}
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
-    use crate::api::{Config, NoServers};
+    use crate::api::Config;
+    use crate::api::ProposeError;
+    use crate::api::pending::{COMMAND_MAX, NODES_MAX};
     use crate::catalog::{Registration, WatchKey, open_server};
     use crate::raft;
     use crate::types::{Address, Meta, Node};
@@ -264,7 +186,7 @@ mod tests {
         };
         let operation = Operation::Register(Box::new(registration));
         let context = RequestContext::default();
-        api.write(&context, vec![operation]).await.unwrap();
+        api.apply(&context, vec![operation]).await.unwrap();
     }
 
     /// Waits until the catalog has this.
@@ -290,14 +212,18 @@ mod tests {
             register(&api, node).await;
         }
         api.write_locations(Duration::from_millis(200), &Metrics::new(), &tasks);
-        let locate = |node, place| api.locate(&context, location(node, place)).unwrap();
-        locate("a", 1);
-        locate("nobody", 1);
+        let locate = async |node, place| {
+            api.write(&context, Update(location(node, place)))
+                .await
+                .unwrap()
+        };
+        locate("a", 1).await;
+        locate("nobody", 1).await;
         becomes(&api, location("a", 1)).await;
         let first = api.reader().applied();
         for place in 2..50 {
-            locate("a", place);
-            locate("b", place);
+            locate("a", place).await;
+            locate("b", place).await;
         }
         becomes(&api, location("b", 49)).await;
         becomes(&api, location("a", 49)).await;
@@ -306,19 +232,22 @@ mod tests {
         assert!(tasks.stop(Duration::from_secs(10)).await);
     }
 
-    #[test]
-    fn a_client_agent_and_another_datacenter_take_none() {
-        let api = Api::client(bounds());
+    #[tokio::test]
+    async fn a_client_agent_without_servers_and_another_datacenter_take_none() {
         let context = RequestContext::default();
-        let refused = api.locate(&context, location("a", 1));
-        assert_eq!(refused, Err(WriteError::NoServers(NoServers)));
+        let refused = Api::client(bounds())
+            .write(&context, Update(location("a", 1)))
+            .await;
+        assert_eq!(refused, Err(MethodError::NoServers));
         let elsewhere = RequestContext {
             datacenter: Some("dc2".parse().unwrap()),
             ..context
         };
-        let refused = api.locate(&elsewhere, location("a", 1));
-        assert_eq!(refused, Err(WriteError::NoPathToDatacenter));
-        assert_eq!(api.waiting.len(), 0);
+        let tasks = Tasks::new();
+        let api = api(&tasks).await;
+        let refused = api.write(&elsewhere, Update(location("a", 1))).await;
+        assert_eq!(refused, Err(MethodError::NoPathToDatacenter));
+        assert_eq!(api.server().unwrap().pending.len(), 0);
     }
 
     #[tokio::test(start_paused = true)]
@@ -336,7 +265,7 @@ mod tests {
         assert_eq!(begin.elapsed(), Duration::from_secs(300));
         // Two looks for each report, and one more before the one that never came.
         assert!((21..=41).contains(&looks.get()), "{}", looks.get());
-        let waiting = api.waiting.take();
+        let waiting = api.server().unwrap().pending.take();
         assert_eq!(waiting, [location("a", looks.get() - 1)]);
     }
 
@@ -346,7 +275,9 @@ mod tests {
         let api = api(&tasks).await;
         let reports = std::cell::RefCell::new(Vec::new());
         let look = || {
-            reports.borrow_mut().push(api.waiting.take().len());
+            reports
+                .borrow_mut()
+                .push(api.server().unwrap().pending.take().len());
             (3, Coordinate::START)
         };
         let report = api.report("a".parse().unwrap(), look);
@@ -365,7 +296,7 @@ mod tests {
 
     #[test]
     fn the_newest_coordinate_of_a_node_wins() {
-        let waiting = Waiting::default();
+        let waiting = PendingLocations::default();
         for (node, place) in [("b", 1), ("a", 2), ("B", 3)] {
             waiting.put(location(node, place)).unwrap();
         }
@@ -378,7 +309,7 @@ mod tests {
 
     #[test]
     fn too_many_nodes_are_refused_and_known_ones_are_not() {
-        let waiting = Waiting::default();
+        let waiting = PendingLocations::default();
         for number in 0..NODES_MAX {
             waiting.put(location(&format!("n{number}"), 0)).unwrap();
         }

@@ -2,13 +2,22 @@
 
 use std::net::Ipv4Addr;
 use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
 
+use super::answer::Answer;
+use super::methods::health::ServiceNodes;
+use super::server::AHEAD_WAIT;
+use super::wire::ServiceRequest;
 use super::*;
-use crate::catalog::{Deregistration, Registration, open_server};
+use crate::catalog::{Deregistration, Operation, Reader, Registration, open_server};
+use crate::clock;
 use crate::metrics::Metrics;
 use crate::raft;
 use crate::task::Tasks;
-use crate::types::{Address, Meta, Node, Service, ServiceName, Weights};
+use crate::types::{
+    Address, Consistency, Index, Meta, Node, RequestContext, Service, ServiceName, Weights,
+};
 
 const WAIT: Duration = Duration::from_secs(160);
 
@@ -70,8 +79,16 @@ fn add_check(operations: &mut [Operation], id: &str, service: &str) {
     }
 }
 
-fn health(service: &str) -> WatchKey {
-    WatchKey::ServiceHealth(service.parse().unwrap())
+/// Reads the health of `web`.
+async fn read_web(
+    api: &Api,
+    context: &RequestContext,
+) -> Result<Answer<ServiceNodes>, MethodError> {
+    let request = ServiceRequest {
+        service_name: "web".into(),
+        ..ServiceRequest::default()
+    };
+    api.read(context, &request).await
 }
 
 fn blocking(index: Index) -> RequestContext {
@@ -86,7 +103,7 @@ fn blocking(index: Index) -> RequestContext {
 
 async fn write(api: &Api, operations: Vec<Operation>) -> Index {
     let context = RequestContext::default();
-    api.write(&context, operations).await.unwrap()
+    api.apply(&context, operations).await.unwrap()
 }
 
 /// Whether `read` is still waiting after everything that is ready has run.
@@ -128,10 +145,10 @@ async fn a_full_catalog_takes_nothing_new_but_updates_and_removals() {
     api.capacity().set_octets_max(1);
     let refused = async |operations| {
         let context = RequestContext::default();
-        let error = api.write(&context, operations).await.unwrap_err();
+        let error = api.apply(&context, operations).await.unwrap_err();
         assert!(error.is_refusal() && error.is_full(), "{error}");
         // A client agent has the text alone.
-        let told = WriteError::Remote(RemoteError::Refused(error.to_string()));
+        let told = MethodError::from_server(&error.to_string());
         assert!(told.is_full());
         error.to_string()
     };
@@ -173,8 +190,8 @@ async fn a_refused_write_says_why() {
     let mut operations = register("web", 1);
     add_check(&mut operations, "c", "other");
     let context = RequestContext::default();
-    let refused = api.write(&context, operations).await;
-    assert!(matches!(refused, Err(WriteError::Refused(_))));
+    let refused = api.apply(&context, operations).await;
+    assert!(matches!(refused, Err(MethodError::Refused(_))));
     assert_eq!(api.reader().state().nodes().count(), 0);
 }
 
@@ -186,10 +203,10 @@ async fn another_datacenter_is_not_reached() {
         datacenter: Some("dc2".parse().unwrap()),
         ..RequestContext::default()
     };
-    let read = api.read(&context, &WatchKey::Nodes).await;
-    assert_eq!(read.unwrap_err(), ReadError::NoPathToDatacenter);
-    let write = api.write(&context, register("web", 1)).await;
-    assert_eq!(write.unwrap_err(), WriteError::NoPathToDatacenter);
+    let read = read_web(&api, &context).await;
+    assert_eq!(read.err().unwrap(), MethodError::NoPathToDatacenter);
+    let write = api.apply(&context, register("web", 1)).await;
+    assert_eq!(write.unwrap_err(), MethodError::NoPathToDatacenter);
 }
 
 #[tokio::test]
@@ -201,8 +218,8 @@ async fn a_read_without_an_index_does_not_wait() {
             index,
             ..RequestContext::default()
         };
-        let answer = api.read(&context, &health("web")).await.unwrap();
-        assert_eq!(answer.index, Index(1));
+        let answer = read_web(&api, &context).await.unwrap();
+        assert_eq!(answer.meta.index, Index(1));
     }
 }
 
@@ -212,16 +229,16 @@ async fn a_waiting_read_wakes_for_its_key_alone() {
     let api = api(&tasks).await;
     let index = write(&api, register("web", 1)).await;
     let context = blocking(index);
-    let key = health("web");
-    let mut read = pin!(api.read(&context, &key));
+    let mut read = pin!(read_web(&api, &context));
     assert!(still_waits!(&mut read));
     write(&api, register("db", 1)).await;
     write(&api, register("web", 1)).await;
     assert!(still_waits!(&mut read));
     let changed = write(&api, register("web", 2)).await;
     let answer = read.await.unwrap();
-    assert_eq!(answer.index, changed);
-    assert!(answer.state.applied() >= changed);
+    assert_eq!(answer.meta.index, changed);
+    let port = answer.encode_now(|mut rows| Some(rows.next()?.service?.port));
+    assert_eq!(port, Ok(Some(2)));
 }
 
 #[tokio::test]
@@ -230,31 +247,30 @@ async fn a_change_since_the_index_is_answered_at_once() {
     let api = api(&tasks).await;
     let first = write(&api, register("web", 1)).await;
     let second = write(&api, register("web", 2)).await;
-    let answer = api.read(&blocking(first), &health("web")).await;
-    assert_eq!(answer.unwrap().index, second);
+    let answer = read_web(&api, &blocking(first)).await;
+    assert_eq!(answer.unwrap().meta.index, second);
 }
 
 #[tokio::test]
 async fn a_service_that_appears_and_goes_wakes_its_readers() {
     let tasks = Tasks::new();
     let api = api(&tasks).await;
-    let key = health("web");
     write(&api, register("other", 1)).await;
-    let missing = api.read(&RequestContext::default(), &key).await;
-    let context = blocking(missing.unwrap().index);
-    let mut read = pin!(api.read(&context, &key));
+    let missing = read_web(&api, &RequestContext::default()).await;
+    let context = blocking(missing.unwrap().meta.index);
+    let mut read = pin!(read_web(&api, &context));
     assert!(still_waits!(&mut read));
     write(&api, register("other", 2)).await;
     assert!(still_waits!(&mut read));
     let appeared = write(&api, register("web", 1)).await;
-    assert_eq!(read.await.unwrap().index, appeared);
+    assert_eq!(read.await.unwrap().meta.index, appeared);
     let context = blocking(appeared);
-    let mut read = pin!(api.read(&context, &key));
+    let mut read = pin!(read_web(&api, &context));
     assert!(still_waits!(&mut read));
     let (node, id) = ("n1".parse().unwrap(), "web".parse().unwrap());
     let deregister = Operation::Deregister(Deregistration::Service(node, id));
     let gone = write(&api, vec![deregister]).await;
-    assert_eq!(read.await.unwrap().index, gone);
+    assert_eq!(read.await.unwrap().meta.index, gone);
 }
 
 mod waits {
@@ -266,8 +282,8 @@ mod waits {
         let api = api(&tasks).await;
         // Time stands still and jumps only when all tasks wait, so the write is not on that clock.
         let start = clock::now();
-        let answer = api.read(&context, &health("web")).await.unwrap();
-        (clock::now() - start, answer.index)
+        let answer = read_web(&api, &context).await.unwrap();
+        (clock::now() - start, answer.meta.index)
     }
 
     #[tokio::test(start_paused = true)]
@@ -297,11 +313,11 @@ mod waits {
         let tasks = Tasks::new();
         let api = api(&tasks).await;
         write(&api, register("web", 1)).await;
-        let (context, key) = (blocking(Index(1_000)), health("web"));
-        let mut read = pin!(api.read(&context, &key));
+        let context = blocking(Index(1_000));
+        let mut read = pin!(read_web(&api, &context));
         assert!(still_waits!(&mut read));
         let changed = write(&api, register("web", 2)).await;
-        assert_eq!(read.await.unwrap().index, changed);
+        assert_eq!(read.await.unwrap().meta.index, changed);
     }
 
     #[tokio::test]
@@ -310,13 +326,13 @@ mod waits {
         let api = api(&tasks).await;
         let known = write(&api, register("web", 1)).await;
         // The client has seen the next change at another server.
-        let (context, key) = (blocking(Index(known.0 + 1)), health("web"));
-        let mut read = pin!(api.read(&context, &key));
+        let context = blocking(Index(known.0 + 1));
+        let mut read = pin!(read_web(&api, &context));
         assert!(still_waits!(&mut read));
         write(&api, register("web", 2)).await;
         assert!(still_waits!(&mut read));
         let changed = write(&api, register("web", 3)).await;
-        assert_eq!(read.await.unwrap().index, changed);
+        assert_eq!(read.await.unwrap().meta.index, changed);
     }
 
     #[tokio::test(start_paused = true)]
@@ -330,5 +346,18 @@ mod waits {
             let expected = Duration::from_secs(expected);
             assert!((expected..=expected * 17 / 16 + Duration::from_millis(1)).contains(&took));
         }
+    }
+}
+
+impl Api {
+    /// Makes the API of a client agent that knows no server.
+    pub(crate) fn client(config: Config) -> Self {
+        let pools = crate::rpc::PoolConfig::default();
+        Self::through(config, Servers::new(&pools, &Metrics::new(), &Tasks::new()))
+    }
+
+    /// Reads a server's state past the authorizer.
+    pub(crate) fn reader(&self) -> &Reader {
+        &self.server().unwrap().reader
     }
 }

@@ -19,24 +19,36 @@ pub enum TurnError {
     Stopping,
 }
 
-/// What `write` makes on a thread of its own, once it has one of the `turns`. It keeps its turn
-/// also when nobody waits for it any more: a client that goes away does not make room for the next.
-///
-/// # Errors
-/// [`TurnError`].
-pub async fn in_turn<T: Send + 'static>(
-    turns: &Arc<Semaphore>,
-    write: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, TurnError> {
-    let turn = tokio::time::timeout(WAIT_MAX, Arc::clone(turns).acquire_owned()).await;
-    let turn = turn.map_err(|_| TurnError::Busy)?;
-    let turn = turn.map_err(|_| TurnError::Stopping)?;
-    let written = tokio::task::spawn_blocking(move || {
-        let written = write();
-        drop(turn);
-        written
-    });
-    written.await.map_err(|_| TurnError::Stopping)
+/// Turns for large answers: each takes a thread and much memory. Clones share them. Default: four.
+#[derive(Clone, Debug)]
+pub struct Turns(Arc<Semaphore>);
+
+impl Default for Turns {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(4)))
+    }
+}
+
+impl Turns {
+    /// Runs `write` on a thread of its own, once it has a turn. It keeps the turn until it is done: a
+    /// client that goes away does not make room for the next.
+    ///
+    /// # Errors
+    /// [`TurnError`].
+    pub async fn run<T: Send + 'static>(
+        &self,
+        write: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, TurnError> {
+        let turn = tokio::time::timeout(WAIT_MAX, Arc::clone(&self.0).acquire_owned()).await;
+        let turn = turn.map_err(|_| TurnError::Busy)?;
+        let turn = turn.map_err(|_| TurnError::Stopping)?;
+        let written = tokio::task::spawn_blocking(move || {
+            let written = write();
+            drop(turn);
+            written
+        });
+        written.await.map_err(|_| TurnError::Stopping)
+    }
 }
 
 #[cfg(test)]
@@ -47,7 +59,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_large_answer_keeps_its_turn_after_its_client_has_gone() {
-        let turns = Arc::new(Semaphore::new(1));
+        let turns = Turns(Arc::new(Semaphore::new(1)));
         let (begun, has_begun) = tokio::sync::oneshot::channel();
         let (finish, may_finish) = sync_channel::<()>(1);
         let write = move || {
@@ -55,17 +67,17 @@ mod tests {
             may_finish.recv().unwrap();
         };
         tokio::select! {
-            _ = in_turn(&turns, write) => unreachable!("it may not finish yet"),
+            _ = turns.run(write) => unreachable!("it may not finish yet"),
             begun = has_begun => begun.unwrap(),
         }
-        assert_eq!(turns.available_permits(), 0);
+        assert_eq!(turns.0.available_permits(), 0);
         finish.send(()).unwrap();
-        assert!(in_turn(&turns, || 7).await.is_ok_and(|value| value == 7));
+        assert!(turns.run(|| 7).await.is_ok_and(|value| value == 7));
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_large_answer_does_not_wait_for_ever() {
-        let turns = Arc::new(Semaphore::new(0));
-        assert_eq!(in_turn(&turns, || ()).await.unwrap_err(), TurnError::Busy);
+        let turns = Turns(Arc::new(Semaphore::new(0)));
+        assert_eq!(turns.run(|| ()).await.unwrap_err(), TurnError::Busy);
     }
 }

@@ -120,6 +120,14 @@ pub enum Deregistration {
     Check(NodeName, CheckId),
 }
 
+impl Deregistration {
+    /// Gives the node that has the entry.
+    pub fn node(&self) -> &NodeName {
+        let (Self::Node(node) | Self::Service(node, _) | Self::Check(node, _)) = self;
+        node
+    }
+}
+
 /// What became of a command; the same on every server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {

@@ -16,9 +16,8 @@ use crate::types::{
     Address, Check, CheckId, Index, Meta, Node, NodeName, Service, ServiceId, ServiceName, Weights,
 };
 
-use super::command::Location;
 use super::keyed::{ByCheckId, ById, ByOwner, Counted};
-use super::state::{CheckEntry, Instance, LocationEntry, NodeEntry, ServiceEntry, State, Tables};
+use super::state::{CheckEntry, Instance, NodeEntry, ServiceEntry, State, Tables};
 use super::view::{NodeView, Standing};
 
 /// What all rows of a fragment may weigh together: an entry counts [`ENTRY_WEIGHT`], each of its
@@ -54,8 +53,6 @@ pub struct Owner {
 #[derive(Debug, Default)]
 pub struct Fragment {
     nodes: BTreeMap<NodeName, NodeRow>,
-    /// Services of which only the tags are told.
-    names: BTreeMap<ServiceName, Vec<Arc<str>>>,
     weight: usize,
 }
 
@@ -64,7 +61,6 @@ struct NodeRow {
     node: Option<(Node, Stamps)>,
     instances: BTreeMap<ServiceId, InstanceRow>,
     checks: BTreeMap<CheckId, Arc<CheckEntry>>,
-    location: Option<Arc<LocationEntry>>,
     doubted: bool,
 }
 
@@ -143,34 +139,6 @@ impl Fragment {
         Ok(())
     }
 
-    /// Takes a service of which only the tags are told.
-    ///
-    /// # Errors
-    /// [`FragmentError`].
-    pub fn put_name(
-        &mut self,
-        name: ServiceName,
-        tags: Vec<Arc<str>>,
-    ) -> Result<(), FragmentError> {
-        self.weigh(ENTRY_WEIGHT + tags.len())?;
-        self.names.insert(name, tags);
-        Ok(())
-    }
-
-    /// Takes where a node is.
-    ///
-    /// # Errors
-    /// [`FragmentError`].
-    pub fn put_location(&mut self, location: Location) -> Result<(), FragmentError> {
-        self.weigh(ENTRY_WEIGHT)?;
-        let row = self.nodes.entry(location.node).or_default();
-        row.location = Some(Arc::new(LocationEntry {
-            coordinate: location.coordinate,
-            modify_index: Index::ZERO,
-        }));
-        Ok(())
-    }
-
     /// The state in which all of it stands, at the index of the answer.
     pub fn finish(self, index: Index) -> State {
         let mut state = State {
@@ -180,20 +148,12 @@ impl Fragment {
                 services: index,
                 checks: index,
                 locations: index,
-                instance_changes: changes_told_by(&self.names),
                 ..Tables::default()
             },
             ..State::default()
         };
         for (name, row) in self.nodes {
             row.enter(name, index, &mut state);
-        }
-        for (name, tags) in self.names {
-            let mut entry = of_service(&name, index);
-            for tag in tags {
-                entry.tags.add(tag);
-            }
-            state.services.entry(name).or_insert(Arc::new(entry));
         }
         state
     }
@@ -204,41 +164,6 @@ impl Fragment {
             return Err(FragmentError);
         }
         Ok(())
-    }
-}
-
-impl State {
-    /// Where its nodes are, as far as that is known.
-    pub fn locations(&self) -> impl Iterator<Item = Location> {
-        self.nodes().filter_map(|entry| {
-            Some(Location {
-                node: entry.node.name.clone(),
-                coordinate: entry.location.as_ref()?.coordinate,
-            })
-        })
-    }
-
-    /// The same with these coordinates; of nodes that are not in it only if `others`.
-    #[must_use]
-    pub fn located(&self, locations: impl IntoIterator<Item = Location>, others: bool) -> Self {
-        let mut state = self.clone();
-        let index = state.applied;
-        for Location { node, coordinate } in locations {
-            let location = Some(Arc::new(LocationEntry {
-                coordinate,
-                modify_index: index,
-            }));
-            if let Some(entry) = state.nodes.get_mut(&node) {
-                Arc::make_mut(entry).location = location;
-            } else if others {
-                let row = NodeRow {
-                    location,
-                    ..NodeRow::default()
-                };
-                row.enter(node, index, &mut state);
-            }
-        }
-        state
     }
 }
 
@@ -297,7 +222,7 @@ impl NodeRow {
             modify_index: stamps.modify,
             services_index: index,
             checks_index: index,
-            location: self.location,
+            location: None,
             instances,
             checks,
             standing: Standing::of(own_checks.iter().map(|ByCheckId(check)| check)),
@@ -322,22 +247,6 @@ impl InstanceRow {
             service: Arc::new(self.service),
         }
     }
-}
-
-/// The number of changes that a list of services tells by the order of its tags: what
-/// [`State::turned`] has written, so that it writes the same again.
-fn changes_told_by(names: &BTreeMap<ServiceName, Vec<Arc<str>>>) -> u64 {
-    let (mut number, mut weight) = (0_u64, Some(1_u64));
-    for tags in names.values() {
-        let least = tags.iter().enumerate().min_by_key(|(_, tag)| *tag);
-        let (Some((place, _)), Some(unit)) = (least, weight) else {
-            continue;
-        };
-        let turned = (tags.len() - place) % tags.len();
-        number = number.saturating_add(unit.saturating_mul(turned as u64));
-        weight = unit.checked_mul(tags.len() as u64);
-    }
-    number
 }
 
 fn enter_service(instance: Arc<Instance>, index: Index, state: &mut State) {

@@ -30,11 +30,10 @@ use super::json::{self, Json};
 use super::query::{Query, cut, parse_bool};
 use super::refusals::Caller;
 use super::routes::Routes;
-use super::select::filter_of;
 
 use super::{
     Blocked, Shared, agent_about, agent_health, agent_members, agent_metrics, agent_monitor,
-    agent_reports, reply,
+    agent_reports,
 };
 
 const CONTENT_HASH: HeaderName = HeaderName::from_static("x-consul-contenthash");
@@ -179,7 +178,7 @@ async fn in_turn_if_costly(
     write: impl FnOnce(Option<&Filter>) -> Response + Send + 'static,
 ) -> Result<Response, ApiError> {
     if filter.as_ref().is_some_and(Filter::is_costly) {
-        return reply::in_turn(&app.large, move || write(filter.as_ref())).await;
+        return Ok(app.turns.run(move || write(filter.as_ref())).await?);
     }
     Ok(write(filter.as_ref()))
 }
@@ -418,4 +417,10 @@ impl From<UnknownCheck> for ApiError {
     fn from(error: UnknownCheck) -> Self {
         Self::not_found(error.to_string())
     }
+}
+
+/// Reads `?filter=`; `None` if it is missing or empty.
+fn filter_of(query: &Query, rows: RowKind) -> Result<Option<Filter>, FilterError> {
+    let text = query.get_filled("filter");
+    text.map(|text| Filter::parse(text, rows)).transpose()
 }

@@ -1,117 +1,67 @@
 //! `/v1/coordinate`: where nodes are in the network, from which round-trip times are estimated.
 
+use axum::body::HttpBody as _;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use serde::Serialize;
 
-use crate::api::wire::LocationRecord;
-use crate::api::{CoordinateDraft, LocationDraft, LocationError, ServerLocations};
-use crate::catalog::WatchKey;
-use crate::types::{NodeName, RequestContext};
+use crate::api::methods::coordinate::{
+    CoordinateDraft, ListDatacenters, ListNodes, LocationDraft, LocationError, OfNode, Update,
+};
+use crate::types::RequestContext;
 
 use super::Shared;
 use super::error::ApiError;
-use super::extract::{ApiBody, ApiJson, Tail};
+use super::extract::{ApiBody, ApiJson};
 use super::fields::{FieldError, Fields, Unknown};
-use super::json::{self, Json};
-use super::query::Query;
-use super::reply::{self, Size};
+use super::query::{Query, cut};
+use super::read::{Get, look_up};
+use super::reply;
 use super::routes::Routes;
-use super::select::Selection;
-use super::shape::Sequence;
+
+/// The body of an answer without rows.
+const NO_ROWS: &[u8] = b"[]";
 
 /// Adds the paths of this group.
 pub(crate) fn routes(routes: Routes) -> Routes {
     routes
-        .read("/v1/coordinate/datacenters", datacenters)
+        .read("/v1/coordinate/datacenters", look_up::<ListDatacenters>)
         .read("/v1/coordinate/nodes", nodes)
         .read_below("/v1/coordinate/node/", node)
         .write("/v1/coordinate/update", update)
 }
 
-/// A datacenter with its servers.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct DatacenterShape<'a> {
-    datacenter: &'a str,
-    #[serde(rename = "AreaID")]
-    area_id: &'static str,
-    coordinates: Vec<LocationRecord<'a>>,
+/// `GET /v1/coordinate/nodes`.
+async fn nodes(get: Get) -> Result<Response, ApiError> {
+    let response = if names_segment(&get.query)? {
+        get.answer_with::<ListNodes>(&get.datacenter()?, |_| Ok(NO_ROWS.into()))
+            .await?
+    } else {
+        get.answer::<ListNodes>(&get.datacenter()?).await?
+    };
+    Ok(reply::without_consistency(response))
 }
 
-impl<'a> DatacenterShape<'a> {
-    fn new(known: &'a ServerLocations) -> Self {
-        let servers = known.servers.iter();
-        Self {
-            datacenter: &known.datacenter,
-            area_id: "wan",
-            coordinates: servers
-                .map(|(node, coordinate)| LocationRecord::new(node, coordinate))
-                .collect(),
-        }
+/// `GET /v1/coordinate/node/:node`: 404 if its coordinate is not known.
+async fn node(get: Get) -> Result<Response, ApiError> {
+    let (request, in_segment) = (get.node()?, names_segment(&get.query)?);
+    let response = get.answer::<OfNode>(&request).await?;
+    if in_segment || response.body().size_hint().exact() == Some(NO_ROWS.len() as u64) {
+        return Ok(StatusCode::NOT_FOUND.into_response());
     }
+    Ok(reply::without_consistency(response))
 }
 
-/// `GET /v1/coordinate/datacenters`: the servers of each datacenter, as far as the WAN pool knows
-/// where they are; no index.
+/// Whether the query names a network segment. herald has none, so no node is in it.
 ///
 /// # Errors
-/// 500: a client agent reaches no server.
-async fn datacenters(State(app): State<Shared>) -> Result<Response, ApiError> {
-    let known = app.api.find_server_locations(app.wan()).await;
-    let known = known.map_err(ApiError::plain)?;
-    let shown: Vec<_> = known.iter().map(DatacenterShape::new).collect();
-    Ok(Json(shown).into_response())
-}
-
-/// `GET /v1/coordinate/nodes`: all nodes whose coordinates are known; blocks.
-async fn nodes(
-    State(app): State<Shared>,
-    context: RequestContext,
-    query: Query,
-) -> Result<Response, ApiError> {
-    Selection::without_filter(&query)?;
-    let nowhere = query.get_filled("segment").is_some();
-    let answer = app.read(&context, &WatchKey::Locations).await?;
-    let response = reply::build(&app, answer, &context, Size::Large, move |state| {
-        let rows = || {
-            let nodes = state.nodes().filter(|_| !nowhere);
-            nodes.filter_map(|entry| LocationRecord::of(entry))
-        };
-        json::to_vec(&Sequence(rows))
-    });
-    Ok(reply::without_consistency(response.await?))
-}
-
-/// `GET /v1/coordinate/node/:node`: a list of its one coordinate; blocks. 404 if that is not known.
-async fn node(
-    State(app): State<Shared>,
-    context: RequestContext,
-    query: Query,
-    Tail(name): Tail,
-) -> Result<Response, ApiError> {
-    if name.is_empty() {
-        return Err(ApiError::bad_request("Missing node name"));
+/// 400: the query has a filter, which these reads do not apply.
+fn names_segment(query: &Query) -> Result<bool, ApiError> {
+    if let Some(filter) = query.get_filled("filter").map(cut) {
+        let text = format!("query parameter filter={filter} is not supported by this read");
+        return Err(ApiError::bad_request(text));
     }
-    Selection::without_filter(&query)?;
-    let nowhere = query.get_filled("segment").is_some();
-    let name = name.parse::<NodeName>().ok();
-    let key = name
-        .clone()
-        .map_or(WatchKey::Locations, WatchKey::NodeLocation);
-    let answer = app.read(&context, &key).await?;
-    let entry = name.and_then(|name| answer.state.node(&name).cloned());
-    let location = entry
-        .as_deref()
-        .filter(|_| !nowhere)
-        .and_then(LocationRecord::of);
-    let Some(location) = location else {
-        return Ok(StatusCode::NOT_FOUND.into_response());
-    };
-    let written = json::to_vec(&[location]);
-    let response = reply::build(&app, answer, &context, Size::Small, move |_| written);
-    Ok(reply::without_consistency(response.await?))
+    Ok(query.get_filled("segment").is_some())
 }
 
 impl From<LocationError> for ApiError {
@@ -165,7 +115,7 @@ async fn update(
 ) -> Result<StatusCode, ApiError> {
     let (datacenter, location) = body.check()?;
     context.datacenter = context.datacenter.or(datacenter);
-    app.api.tell_location(&context, location).await?;
+    app.api.write(&context, Update(location)).await?;
     Ok(StatusCode::OK)
 }
 

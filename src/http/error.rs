@@ -8,8 +8,7 @@ use axum::http::header::{CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use axum::response::{IntoResponse, Response};
 
 use crate::api::turns::TurnError;
-use crate::api::{NoServers, ProposeError, ReadError, RemoteError, WriteError};
-use crate::catalog::Refusal;
+use crate::api::{MethodError, ProposeError, RemoteError};
 
 use super::reply;
 
@@ -76,12 +75,9 @@ impl ApiError {
         self
     }
 
-    /// A failed read that has no index.
-    pub(crate) fn plain(error: ReadError) -> Self {
-        Self {
-            indexed: false,
-            ..error.into()
-        }
+    /// Answers a failed read of the replicated state, with index headers.
+    pub(crate) fn of_read(error: MethodError) -> Self {
+        Self::from(error).indexed()
     }
 
     /// The body.
@@ -119,23 +115,6 @@ impl IntoResponse for ApiError {
     }
 }
 
-impl From<ReadError> for ApiError {
-    fn from(error: ReadError) -> Self {
-        match error {
-            ReadError::NoPathToDatacenter => Self::bad_request(error.to_string()).indexed(),
-            ReadError::NoServers(error) => Self::from(error).indexed(),
-            ReadError::Fresh(error) => Self::internal(error.to_string()).retry().indexed(),
-            ReadError::Remote(error) => Self::from(error).indexed(),
-        }
-    }
-}
-
-impl From<NoServers> for ApiError {
-    fn from(error: NoServers) -> Self {
-        Self::internal(error.to_string()).retry()
-    }
-}
-
 impl From<RemoteError> for ApiError {
     fn from(error: RemoteError) -> Self {
         let text = error.to_string();
@@ -143,30 +122,37 @@ impl From<RemoteError> for ApiError {
             RemoteError::Denied(_) => Self::new(StatusCode::FORBIDDEN, text),
             RemoteError::Unavailable(_) => Self::internal(text).retry(),
             // As agents of the reference, which cannot tell whose fault it is.
-            RemoteError::Refused(_) | RemoteError::Failed(_) => Self::internal(text),
+            RemoteError::Refused(_)
+            | RemoteError::Full(_)
+            | RemoteError::NameTaken(_)
+            | RemoteError::Failed(_) => Self::internal(text),
         }
     }
 }
 
-impl From<WriteError> for ApiError {
-    fn from(error: WriteError) -> Self {
+impl From<MethodError> for ApiError {
+    fn from(error: MethodError) -> Self {
         let text = error.to_string();
         match error {
-            WriteError::NoPathToDatacenter => Self::bad_request(text),
-            WriteError::NoServers(error) => error.into(),
-            WriteError::Refused(refusal) => refusal.into(),
-            WriteError::Full(_) => Self::new(StatusCode::TOO_MANY_REQUESTS, text),
-            WriteError::Propose(ProposeError::NoLeader | ProposeError::NoRoom) => {
+            MethodError::NoPathToDatacenter | MethodError::Invalid(_) | MethodError::Refused(_) => {
+                Self::bad_request(text)
+            }
+            MethodError::Denied(_) => Self::new(StatusCode::FORBIDDEN, text),
+            MethodError::Turn(error) => error.into(),
+            MethodError::Full(_) => Self::new(StatusCode::TOO_MANY_REQUESTS, text),
+            MethodError::NoServers
+            | MethodError::Fresh(_)
+            | MethodError::Propose(ProposeError::NoLeader | ProposeError::NoRoom) => {
                 Self::internal(text).retry()
             }
-            WriteError::Propose(ProposeError::Deadline { .. }) => Self::internal(text),
-            WriteError::Propose(ProposeError::TooLarge { .. }) => {
+            MethodError::Propose(ProposeError::Deadline { .. }) => Self::internal(text),
+            MethodError::Propose(ProposeError::TooLarge { .. }) => {
                 Self::new(StatusCode::PAYLOAD_TOO_LARGE, text)
             }
-            WriteError::Propose(ProposeError::Busy { .. }) => {
+            MethodError::Propose(ProposeError::Busy { .. }) => {
                 Self::new(StatusCode::TOO_MANY_REQUESTS, text).retry()
             }
-            WriteError::Remote(error) => error.into(),
+            MethodError::Remote(error) => error.into(),
         }
     }
 }
@@ -181,21 +167,12 @@ impl From<TurnError> for ApiError {
     }
 }
 
-impl From<Refusal> for ApiError {
-    fn from(refusal: Refusal) -> Self {
-        match refusal {
-            Refusal::MissingService { .. } | Refusal::NodeNameTaken { .. } => {
-                Self::bad_request(refusal.to_string())
-            }
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::catalog::Refusal;
 
     fn status_of(error: impl Into<ApiError>) -> (u16, bool) {
         let response = error.into().into_response();
@@ -208,27 +185,27 @@ mod tests {
     #[test]
     fn writes_that_may_succeed_later_say_so() {
         assert_eq!(
-            status_of(WriteError::Propose(ProposeError::NoLeader)),
+            status_of(MethodError::Propose(ProposeError::NoLeader)),
             (500, true)
         );
         let busy = ProposeError::Busy { limit: 1 };
-        assert_eq!(status_of(WriteError::Propose(busy)), (429, true));
+        assert_eq!(status_of(MethodError::Propose(busy)), (429, true));
         let limit = Duration::from_secs(1);
         assert_eq!(
-            status_of(WriteError::Propose(ProposeError::Deadline { limit })),
+            status_of(MethodError::Propose(ProposeError::Deadline { limit })),
             (500, false)
         );
     }
 
     #[test]
     fn a_client_agent_without_servers_says_so_in_the_words_that_clients_know() {
-        let error = ApiError::from(ReadError::NoServers(NoServers));
+        let error = ApiError::of_read(MethodError::NoServers);
         assert_eq!(error.text(), "No known Consul servers");
         let response = error.into_response();
         assert_eq!(response.status().as_u16(), 500);
         let index = response.headers().get("X-Consul-Index");
         assert_eq!(index.unwrap(), "1");
-        assert_eq!(status_of(WriteError::NoServers(NoServers)), (500, true));
+        assert_eq!(status_of(MethodError::NoServers), (500, true));
     }
 
     #[test]
@@ -239,11 +216,14 @@ mod tests {
 
     #[test]
     fn mistakes_of_the_client_are_400() {
-        assert_eq!(status_of(ReadError::NoPathToDatacenter), (400, false));
-        assert_eq!(status_of(WriteError::NoPathToDatacenter), (400, false));
+        assert_eq!(
+            status_of(ApiError::of_read(MethodError::NoPathToDatacenter)),
+            (400, false)
+        );
+        assert_eq!(status_of(MethodError::NoPathToDatacenter), (400, false));
         let refusal = Refusal::MissingService {
             node: "a".to_owned(),
         };
-        assert_eq!(status_of(WriteError::Refused(refusal)), (400, false));
+        assert_eq!(status_of(MethodError::Refused(refusal)), (400, false));
     }
 }

@@ -74,7 +74,7 @@ async fn fire(
     Tail(name): Tail,
     Octets(payload): Octets,
 ) -> Result<Response, ApiError> {
-    app.check_local(&context)?;
+    app.api.require_local(&context)?;
     let filter = |name| query.get(name).unwrap_or_default();
     let [node, service, tag] = ["node", "service", "tag"].map(filter);
     let event = Event::new(&name, &payload, node, service, tag)?;
@@ -93,7 +93,7 @@ async fn list(
     context: RequestContext,
     query: Query,
 ) -> Result<Response, ApiError> {
-    app.check_local(&context)?;
+    app.api.require_local(&context)?;
     let wanted = query.get_filled("name");
     let deadline = clock::now() + app.api.wait(&context);
     let waits = context.index.is_some_and(|index| index > Index::ZERO);

@@ -13,7 +13,6 @@ use super::Shared;
 use super::error::ApiError;
 use super::json::Json;
 use super::query::Query;
-use super::reply;
 use super::routes::Routes;
 
 /// Adds the paths of this group.
@@ -28,7 +27,7 @@ async fn explain(
     context: RequestContext,
     query: Query,
 ) -> Result<Response, ApiError> {
-    app.check_local(&context)?;
+    app.api.require_local(&context)?;
     let name = query.get("name").unwrap_or_default();
     let record_type = query.get_filled("type").unwrap_or("A");
     let question = Question::parse(name, record_type)
@@ -39,7 +38,7 @@ async fn explain(
         )
     })?;
     // A service may have any number of instances, all of which are looked at.
-    let turn = reply::in_turn(&app.large, move || {
+    let turn = app.turns.run(move || {
         let runtime = tokio::runtime::Handle::current();
         runtime.block_on(explainer.explain(&question))
     });

@@ -3,12 +3,15 @@
 //! Everything is checked here, or answered 400; nothing unchecked goes further in.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{FromRequest, FromRequestParts, Request};
+use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
 
+use crate::api::MethodError;
 use crate::types::{Consistency, Index, RequestContext};
 
 use super::Shared;
@@ -26,6 +29,9 @@ pub(crate) struct Client(pub(crate) SocketAddr);
 /// The part of the path after a route's prefix, decoded once; it may hold slashes and be empty.
 #[derive(Clone, Debug)]
 pub(crate) struct Tail(pub(crate) String);
+
+/// The caller's token, for paths that ignore the rest of the context.
+pub(crate) struct Token(pub(crate) Option<Arc<str>>);
 
 /// A request body with a checked type of its own.
 pub(crate) trait ApiBody: Sized {
@@ -76,11 +82,11 @@ impl<S: Send + Sync> FromRequestParts<S> for RequestContext {
             None => None,
             Some(name) => {
                 let known = name.parse();
-                Some(known.map_err(|_| ApiError::bad_request("No path to datacenter").indexed())?)
+                Some(known.map_err(|_| ApiError::of_read(MethodError::NoPathToDatacenter))?)
             }
         };
         Ok(Self {
-            token: token(parts, &query).map(Into::into),
+            token: token(&parts.headers, &query),
             datacenter,
             peer: query.get_filled("peer").map(Into::into),
             consistency: consistency(&query)?,
@@ -89,6 +95,15 @@ impl<S: Send + Sync> FromRequestParts<S> for RequestContext {
             deadline: None,
             source: client.map(|client| client.0.ip().to_canonical()),
         })
+    }
+}
+
+impl<S: Send + Sync> FromRequestParts<S> for Token {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
+        let query = Query::from_request_parts(parts, state).await?;
+        Ok(Self(token(&parts.headers, &query)))
     }
 }
 
@@ -138,8 +153,8 @@ impl From<FieldError> for ApiError {
 }
 
 /// `?token=`, else `X-Consul-Token`, else `Authorization: Bearer`.
-fn token<'a>(parts: &'a Parts, query: &'a Query) -> Option<&'a str> {
-    let header = |name: &str| parts.headers.get(name)?.to_str().ok();
+pub(super) fn token(headers: &HeaderMap, query: &Query) -> Option<Arc<str>> {
+    let header = |name: &str| headers.get(name)?.to_str().ok();
     let bearer = || {
         let (scheme, token) = header(AUTHORIZATION.as_str())?.split_once(' ')?;
         scheme
@@ -151,6 +166,7 @@ fn token<'a>(parts: &'a Parts, query: &'a Query) -> Option<&'a str> {
         .or_else(|| header("x-consul-token"))
         .or_else(bearer)
         .filter(|token| !token.is_empty())
+        .map(Into::into)
 }
 
 fn consistency(query: &Query) -> Result<Consistency, ApiError> {

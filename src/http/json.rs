@@ -8,7 +8,7 @@ use std::io;
 use axum::body::Body;
 use axum::http::header::{CONTENT_TYPE, HeaderValue};
 use axum::response::{IntoResponse, Response};
-use serde::Serialize;
+use serde::{Serialize, Serializer as _};
 use serde_json::ser::{CharEscape, Formatter, Serializer};
 
 use super::error::ApiError;
@@ -23,12 +23,16 @@ pub(crate) struct Json<T>(pub(crate) T);
 
 impl<T: Serialize> IntoResponse for Json<T> {
     fn into_response(self) -> Response {
-        match to_vec(&self.0) {
-            Ok(body) => body_response(body),
-            Err(error) => {
-                ApiError::internal(format!("answer cannot be written: {error}")).into_response()
-            }
-        }
+        to_vec(&self.0)
+            .map(body_response)
+            .map_err(ApiError::from)
+            .into_response()
+    }
+}
+
+impl From<serde_json::Error> for ApiError {
+    fn from(error: serde_json::Error) -> Self {
+        Self::internal(format!("answer cannot be written: {error}"))
     }
 }
 
@@ -46,6 +50,16 @@ pub(crate) fn body_response(body: Vec<u8>) -> Response {
 pub(crate) fn to_vec<T: Serialize + ?Sized>(value: &T) -> serde_json::Result<Vec<u8>> {
     let mut text = Vec::with_capacity(128);
     value.serialize(&mut Serializer::with_formatter(&mut text, Escaping))?;
+    Ok(text)
+}
+
+/// Writes a list straight from an iterator.
+///
+/// # Errors
+/// As [`to_vec`].
+pub(crate) fn list(items: impl Iterator<Item: Serialize>) -> serde_json::Result<Vec<u8>> {
+    let mut text = Vec::with_capacity(128);
+    Serializer::with_formatter(&mut text, Escaping).collect_seq(items)?;
     Ok(text)
 }
 

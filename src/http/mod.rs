@@ -12,12 +12,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
-use tokio_util::sync::CancellationToken;
-
 use crate::activation::Sockets;
-use crate::api::{Answer, Api};
-use crate::catalog::WatchKey;
+use crate::api::turns::Turns;
+use crate::api::{Api, Resource};
 use crate::clients::Clients;
 use crate::control::Control;
 use crate::dns::Explainer;
@@ -26,7 +23,6 @@ use crate::gossip::membership::Membership;
 use crate::local::Local;
 use crate::metrics::Metrics;
 use crate::task::Tasks;
-use crate::types::{Datacenter, Index, RequestContext};
 
 mod absent;
 mod agent;
@@ -38,6 +34,7 @@ mod agent_metrics;
 mod agent_monitor;
 mod agent_reports;
 mod agent_shape;
+mod app;
 #[cfg(test)]
 mod arbitrary;
 mod body;
@@ -61,23 +58,33 @@ mod machine_names;
 mod operator;
 mod path;
 mod query;
+mod read;
 mod refusals;
 mod register;
 mod reply;
 mod routes;
-mod select;
 mod server;
-mod shape;
+
 mod status;
 mod ui;
 
+use app::{App, Blocked, Shared};
 use counts::Counts;
-use error::ApiError;
-use routes::Routes;
-use select::Selection;
+use routes::{Group, Routes};
 
-/// Large answers written at the same time; further ones wait for their turn.
-const LARGE_ANSWERS_MAX: usize = 4;
+/// The groups of paths; a new one is a line here. A group that does not call methods of the API names
+/// the resource on which its callers need rights.
+const GROUPS: &[Group] = &[
+    (catalog::routes, None),
+    (coordinate::routes, None),
+    (health::routes, None),
+    (status::routes, None),
+    (agent::routes, Some(Resource::AGENT)),
+    (event::routes, Some(Resource::EVENT)),
+    (explain::routes, Some(Resource::OPERATOR)),
+    (keyring::routes, Some(Resource::KEYRING)),
+    (operator::routes, Some(Resource::OPERATOR)),
+];
 
 /// Where to listen, and the bounds of what clients may do.
 #[derive(Clone, Debug)]
@@ -224,17 +231,11 @@ pub async fn start(
         bodies: body::Budget::new(config.bodies_octets_max),
         // How many may in all, the log knows itself.
         listeners: Clients::new(usize::MAX, Arc::new(agent_monitor::OF_ADDRESS_MAX.into())),
-        large: Arc::new(Semaphore::new(LARGE_ANSWERS_MAX)),
+        turns: Turns::default(),
         refusals: refusals::Refusals::new(),
         stopping: tasks.stopping(),
     });
-    let groups = catalog::routes(Routes::default());
-    let groups = health::routes(status::routes(groups));
-    let groups = coordinate::routes(groups);
-    let groups = explain::routes(agent::routes(groups));
-    let groups = keyring::routes(event::routes(groups));
-    let groups = operator::routes(groups);
-    let router = ui::routes(groups, config.ui).finish(app);
+    let router = ui::routes(Routes::default(), config.ui).finish(GROUPS, app);
     let client_connections_max = Arc::new(AtomicUsize::new(config.client_connections_max));
     let clients = Clients::new(config.connections_max, Arc::clone(&client_connections_max));
     server::serve(config, clients, listeners, router, counts, tasks);
@@ -242,141 +243,4 @@ pub async fn start(
         addresses,
         client_connections_max,
     })
-}
-
-/// What every handler can reach.
-pub(crate) struct App {
-    /// Shared state.
-    pub(crate) api: Api,
-    /// Services and checks of this node.
-    pub(crate) local: Local,
-    /// The agent.
-    pub(crate) control: Arc<dyn Control>,
-    /// Explains the answers of DNS.
-    pub(crate) explainer: Option<Explainer>,
-    /// The pools of this agent.
-    pub(crate) membership: Option<Membership>,
-    /// Events for this agent.
-    pub(crate) events: Events,
-    /// Figures.
-    pub(crate) counts: Counts,
-    /// All figures of the agent.
-    pub(crate) metrics: Metrics,
-    /// Positive if Prometheus may read them.
-    pub(crate) prometheus_retention: Duration,
-    /// Bounds of bodies.
-    pub(crate) bounds: body::Bounds,
-    /// Memory of bodies.
-    pub(crate) bodies: body::Budget,
-    /// Who listens to the log.
-    pub(crate) listeners: Arc<Clients>,
-    /// Turns for writing large answers, each of which takes a thread and much memory.
-    pub(crate) large: Arc<Semaphore>,
-    /// Registrations and reports that were refused lately.
-    pub(crate) refusals: refusals::Refusals,
-    stopping: CancellationToken,
-}
-
-/// The state that axum hands to handlers.
-pub(crate) type Shared = Arc<App>;
-
-impl App {
-    /// Reads shared state, waiting for a change if the context says so. Ends early when the agent
-    /// stops.
-    ///
-    /// # Errors
-    /// The API cannot read, or the agent stops.
-    pub(crate) async fn read(
-        &self,
-        context: &RequestContext,
-        key: &WatchKey,
-    ) -> Result<Answer, ApiError> {
-        self.read_several(context, std::slice::from_ref(key)).await
-    }
-
-    /// Like [`App::read`]; also wakes on changes of nodes where the selection looks at them.
-    ///
-    /// # Errors
-    /// As [`App::read`].
-    pub(crate) async fn read_selected(
-        &self,
-        context: &RequestContext,
-        key: &WatchKey,
-        selection: &Selection,
-    ) -> Result<Answer, ApiError> {
-        self.read_several(context, &selection.keys(key.clone()))
-            .await
-    }
-
-    /// Reads what several keys cover.
-    ///
-    /// # Errors
-    /// As [`App::read`].
-    pub(crate) async fn read_several(
-        &self,
-        context: &RequestContext,
-        keys: &[WatchKey],
-    ) -> Result<Answer, ApiError> {
-        let waits = context.index.is_some_and(|index| index > Index::ZERO);
-        let _blocked = waits.then(|| Blocked::new(&self.counts));
-        tokio::select! {
-            () = self.stopping.cancelled() => {
-                Err(ApiError::internal("agent is stopping").retry().close().indexed())
-            }
-            answer = self.api.read_several(context, keys) => Ok(answer?),
-        }
-    }
-
-    /// The same answer with where nodes are, if the selection orders rows by that; also of nodes
-    /// that are not in it, if `others` do no harm.
-    ///
-    /// # Errors
-    /// The API cannot read.
-    pub(crate) async fn located(
-        &self,
-        context: &RequestContext,
-        answer: Answer,
-        selection: &Selection,
-        others: bool,
-    ) -> Result<Answer, ApiError> {
-        if selection.near.is_none() {
-            return Ok(answer);
-        }
-        Ok(self.api.located(context, answer, others).await?)
-    }
-
-    /// The datacenter whose rows a read shows.
-    pub(crate) fn datacenter_of(&self, context: &RequestContext) -> Datacenter {
-        let asked = context.datacenter.as_ref();
-        asked.unwrap_or(self.api.datacenter()).clone()
-    }
-
-    /// For questions about the local datacenter only.
-    ///
-    /// # Errors
-    /// 400: the context names another one.
-    pub(crate) fn check_local(&self, context: &RequestContext) -> Result<(), ApiError> {
-        match &context.datacenter {
-            Some(asked) if asked != self.api.datacenter() => {
-                Err(ApiError::bad_request("No path to datacenter"))
-            }
-            _ => Ok(()),
-        }
-    }
-}
-
-/// Counts a waiting read for as long as it lives, also when its client goes away.
-struct Blocked<'a>(&'a Counts);
-
-impl<'a> Blocked<'a> {
-    fn new(counts: &'a Counts) -> Self {
-        counts.blocked.inc();
-        Self(counts)
-    }
-}
-
-impl Drop for Blocked<'_> {
-    fn drop(&mut self) {
-        self.0.blocked.dec();
-    }
 }

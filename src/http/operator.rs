@@ -14,7 +14,6 @@ use crate::types::{Member, MemberStatus, NodeId, RequestContext};
 use super::error::ApiError;
 use super::json::Json;
 use super::query::{Query, cut};
-use super::reply::in_turn;
 use super::routes::Routes;
 use super::{App, Shared};
 
@@ -80,7 +79,7 @@ async fn configuration(
     State(app): State<Shared>,
     context: RequestContext,
 ) -> Result<Response, ApiError> {
-    app.check_local(&context)?;
+    app.api.require_local(&context)?;
     let servers = app.cluster_servers()?;
     let shape = ConfigurationShape {
         servers: servers.iter().map(ServerShape::from).collect(),
@@ -100,7 +99,7 @@ async fn remove_peer(
     context: RequestContext,
     query: Query,
 ) -> Result<StatusCode, ApiError> {
-    app.check_local(&context)?;
+    app.api.require_local(&context)?;
     let choice = Choice::of(&query)?;
     let id = choice.find(&app.cluster_servers()?)?;
     let removed = app.control.remove_server(id).await;
@@ -114,14 +113,14 @@ async fn remove_peer(
 /// # Errors
 /// 500: this is a client agent, or it is stopping. 503: too many large answers are being made.
 async fn digest(State(app): State<Shared>, context: RequestContext) -> Result<Response, ApiError> {
-    app.check_local(&context)?;
+    app.api.require_local(&context)?;
     app.cluster_servers()?;
-    let state = app.api.reader().state();
+    let state = app.api.replica(&context)?;
     let work = move || DigestShape {
         index: state.applied().0,
         digest: format!("{:016x}", state.digest()),
     };
-    Ok(Json(in_turn(&app.large, work).await?).into_response())
+    Ok(Json(app.turns.run(work).await?).into_response())
 }
 
 /// Which server is meant.

@@ -24,9 +24,11 @@ use super::Shared;
 use super::absent;
 use super::body;
 use super::error::ApiError;
-use super::extract::Tail;
+use super::extract::{Tail, token};
 use super::json;
 use super::query::Query;
+use crate::api::{Resource, Right};
+use crate::types::RequestContext;
 
 const NAMESPACE: HeaderName = HeaderName::from_static("x-consul-namespace");
 const NO_SNIFF: HeaderName = HeaderName::from_static("x-content-type-options");
@@ -34,6 +36,9 @@ const READ: &str = "OPTIONS,GET";
 const WRITE: &str = "OPTIONS,PUT";
 /// Longer bodies are compressed and indented on a thread that may block.
 const QUICK_OCTETS_MAX: usize = 64 * 1024;
+
+/// A function that adds the paths of a group, and the resource that guards them.
+pub(crate) type Group = (fn(Routes) -> Routes, Option<Resource>);
 
 /// The routes of all API groups: each group adds its own.
 #[derive(Debug, Default)]
@@ -87,10 +92,18 @@ impl Routes {
         self.add(path, methods, allow)
     }
 
-    /// The whole service.
-    pub(crate) fn finish(self, app: Shared) -> Router {
-        self.0
-            .route_layer(from_fn_with_state(app.clone(), around))
+    /// Makes the whole service of these routes and those of `groups`.
+    pub(crate) fn finish(self, groups: &[Group], app: Shared) -> Router {
+        let wrap = |routes: Self, guard| {
+            routes
+                .0
+                .route_layer(from_fn_with_state((app.clone(), guard), around))
+        };
+        let groups = groups
+            .iter()
+            .map(|(add, guard)| wrap(add(Self::default()), *guard));
+        groups
+            .fold(wrap(self, None), Router::merge)
             .fallback(absent::answer)
             .with_state(app)
     }
@@ -129,10 +142,10 @@ fn method_not_allowed(method: &Method, allow: &'static str) -> Response {
     response
 }
 
-/// Does for every known path what is the same for all: bounds, namespaces, then indentation,
+/// Does for every known path what is the same for all: bounds, namespaces, rights, then indentation,
 /// compression and headers of the answer.
 async fn around(
-    State(app): State<Shared>,
+    State((app, guard)): State<(Shared, Option<Resource>)>,
     tail: Result<RawPathParams, RawPathParamsRejection>,
     mut request: Request,
     next: Next,
@@ -148,6 +161,7 @@ async fn around(
     let checked = body::check_length(request.headers(), app.bounds.octets_max, &app.counts)
         .and_then(|()| Query::parse(request.uri().query().unwrap_or_default()))
         .and_then(|query| check_namespace(&query, request.headers()).map(|()| query))
+        .and_then(|query| authorize(&app, guard, &request, &query).map(|()| query))
         .and_then(|query| Ok((query, tail?.to_owned())));
     let response = match checked {
         Ok((query, tail)) => {
@@ -163,6 +177,27 @@ async fn around(
     headers.insert(VARY, HeaderValue::from_static("Accept-Encoding"));
     headers.insert(NO_SNIFF, HeaderValue::from_static("nosniff"));
     response
+}
+
+/// Demands the right to read all of `guard` for a GET, and the right to change it for other methods.
+fn authorize(
+    app: &Shared,
+    guard: Option<Resource>,
+    request: &Request,
+    query: &Query,
+) -> Result<(), ApiError> {
+    if let Some(resource) = guard {
+        let context = RequestContext {
+            token: token(request.headers(), query),
+            ..RequestContext::default()
+        };
+        let right = Right {
+            writes: !request.method().is_safe(),
+            ..resource.read("")
+        };
+        app.api.authorize(&context, &[right])?;
+    }
+    Ok(())
 }
 
 /// Namespaces other than the default one do not exist; the header is not accepted at all. Neither is

@@ -13,11 +13,14 @@ use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY}
 use axum::http::{HeaderValue, Method};
 use axum::response::{IntoResponse, Response};
 
-use crate::catalog::{self, Instance, NodeEntry, ServiceEntry, WatchKey};
+use crate::api::Excerpt;
+use crate::api::methods::status::Leader;
+use crate::catalog::{self, Instance, NodeEntry, ServiceEntry};
 use crate::types::{Consistency, Member, RequestContext, Status};
 
 use super::Shared;
 use super::error::ApiError;
+use super::extract::Token;
 use super::path::escape_html;
 use super::query::Query;
 use super::routes::Routes;
@@ -55,23 +58,26 @@ async fn to_page(method: Method) -> Response {
 ///
 /// # Errors
 /// 500: a client agent reaches no server.
-async fn page(State(app): State<Shared>, query: Query) -> Result<Response, ApiError> {
+async fn page(
+    State(app): State<Shared>,
+    Token(token): Token,
+    query: Query,
+) -> Result<Response, ApiError> {
     let context = RequestContext {
+        token,
         consistency: Consistency::Stale,
         ..RequestContext::default()
     };
-    let keys = [WatchKey::Nodes, WatchKey::Services, WatchKey::Checks];
-    let shown = app.api.read_several(&context, &keys).await;
-    let leader = app.api.find_leader().await.map_err(ApiError::plain)?;
+    let leader = app.api.look_up::<Leader>(context.token.clone()).await?;
     let page = Page {
-        state: shown.map_err(ApiError::plain)?.state,
+        state: app.api.excerpt(&context, Excerpt::All).await?,
         wanted: query.get("name").unwrap_or_default().to_ascii_lowercase(),
         title: format!(
             "{} in {}",
             app.control.description().node,
             app.api.datacenter()
         ),
-        leader: leader.map(|address| address.to_string()),
+        leader: Some(leader).filter(|address| !address.is_empty()),
         members: app.control.members(false),
     };
     let stops = |_| ApiError::internal("agent is stopping").retry();

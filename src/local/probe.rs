@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::api::Api;
-use crate::catalog::WatchKey;
+use crate::api::{Api, Excerpt};
 use crate::health::{Followed, FollowedCheck, Mechanism, Probe};
 use crate::types::{Check, CheckId, Consistency, NodeName, RequestContext, ServiceId};
 
@@ -60,9 +59,8 @@ impl AliasProbe {
             consistency: Consistency::Stale,
             ..RequestContext::default()
         };
-        let key = WatchKey::NodeChecks(name.clone());
-        let answer = self.api.read(&context, &key).await;
-        let state = answer.map_err(|error| error.to_string())?.state;
+        let state = self.api.excerpt(&context, Excerpt::Checks(&name)).await;
+        let state = state.map_err(|error| error.to_string())?;
         let Some(entry) = state.node(&name) else {
             return unknown(format!("Node {node} is not in the catalog"));
         };

@@ -38,12 +38,29 @@ pub enum ReadError {
 #[derive(Clone, Debug)]
 pub struct Reader<'a> {
     rest: &'a [u8],
+    allowance: usize,
 }
 
 impl<'a> Reader<'a> {
     /// Reads `octets` from the start.
     pub fn new(octets: &'a [u8]) -> Self {
-        Self { rest: octets }
+        Self {
+            rest: octets,
+            allowance: 0,
+        }
+    }
+
+    /// Allows decoders so many entries beyond their own limits, in all. Default: none.
+    #[must_use]
+    pub fn with_allowance(self, allowance: usize) -> Self {
+        Self { allowance, ..self }
+    }
+
+    /// Takes `entries` from the allowance; returns whether it covers them.
+    pub fn spend(&mut self, entries: usize) -> bool {
+        let left = self.allowance.checked_sub(entries);
+        self.allowance = left.unwrap_or(0);
+        left.is_some()
     }
 
     /// What has not been read yet.

@@ -135,7 +135,7 @@ impl Parts {
         };
         let monitor = Monitor::default();
         let local = local_elsewhere(&bounds, &metrics, &tasks).await;
-        let api = Api::new(bounds, reader, proposer);
+        let api = Api::new(bounds, reader, proposer).in_pools(membership.clone());
         api.write_locations(Duration::from_millis(10), &metrics, &tasks);
         let dependencies = http::Dependencies {
             events: events::start(heard, local.clone(), &tasks),

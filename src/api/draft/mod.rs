@@ -135,7 +135,7 @@ pub struct DeregistrationDraft {
 
 impl RegistrationDraft {
     /// The registration and the datacenter it is for; `None` is the local one. Names that DNS
-    /// clients will have trouble with are accepted: see [`warn_of_names`].
+    /// clients will have trouble with are accepted: see `warn_of_names`.
     ///
     /// # Errors
     /// [`RegisterError`].
@@ -277,7 +277,7 @@ fn datacenter(name: Option<&str>) -> Result<Option<Datacenter>, RegisterError> {
 
 /// Says in the log which names of a registration clients will have trouble with; once for each
 /// name, not at every write: only what `known`, the catalog so far, does not have.
-pub fn warn_of_names(registration: &Registration, known: &State) {
+pub(super) fn warn_of_names(registration: &Registration, known: &State) {
     let node = &registration.node.name;
     if known.node(node).is_none() && !node.as_str().split('.').all(is_dns_label) {
         tracing::warn!(

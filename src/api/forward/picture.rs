@@ -1,20 +1,19 @@
 //! What servers say of one thing that DNS wants: the source of the views.
 
-use std::borrow::Cow;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::plan::Step;
-use super::{Remote, Wait, encoded, options};
-use crate::api::ReadError;
+use super::Remote;
+use crate::api::methods::{catalog, health, internal};
 use crate::api::views::{CONTACT_MAX, Content, How, Picture, Reading, Source, Wanted};
 use crate::api::wire::{
-    DatacenterRequest, Decode, HEARTBEAT, HeartbeatRequest, QueryMeta, QueryOptions, Rows,
-    ServiceDumpRequest, read_answer,
+    DatacenterRequest, Decode, HEARTBEAT, HeartbeatRequest, NodeRequest, QueryMeta, Rows,
+    ServiceRequest, encode, read_answer,
 };
+use crate::api::{MethodError, Read as _, ReadMeta};
+use crate::catalog::State;
 use crate::catalog::fragment::Fragment;
 use crate::catalog::state::AddressOwner;
-use crate::catalog::{State, WatchKey};
 use crate::clock;
 use crate::msgpack::Reader;
 use crate::rpc::{CallError, CallerError, Pending};
@@ -51,7 +50,7 @@ impl Source for Remote {
 }
 
 impl Remote {
-    async fn picture_of(&self, wanted: &Wanted, how: &How) -> Result<Picture, ReadError> {
+    async fn picture_of(&self, wanted: &Wanted, how: &How) -> Result<Picture, MethodError> {
         match wanted {
             Wanted::Service(name) => self.picture_service(name, how).await,
             Wanted::Node(name) => self.picture_node(name, how).await,
@@ -59,90 +58,71 @@ impl Remote {
         }
     }
 
-    async fn picture_service(&self, name: &ServiceName, how: &How) -> Result<Picture, ReadError> {
-        let key = WatchKey::ServiceHealth(name.clone());
-        let (state, picture) = self.picture(&Step::of(&key), how).await?;
+    async fn picture_service(&self, name: &ServiceName, how: &How) -> Result<Picture, MethodError> {
+        let request = encode(&ServiceRequest {
+            service_name: name.as_str().into(),
+            doubted: true,
+            ..ServiceRequest::default()
+        });
+        let method = health::ServiceNodes::METHOD;
+        let (state, picture) = self.picture(method, &request, Rows::Health, how).await?;
         let exists = state.service(name).is_some();
         Ok(picture.of(exists.then(|| Content::Service(Box::new(state)))))
     }
 
-    async fn picture_node(&self, name: &NodeName, how: &How) -> Result<Picture, ReadError> {
-        let key = WatchKey::NodeServices(name.clone());
-        let (state, picture) = self.picture(&Step::of(&key), how).await?;
+    async fn picture_node(&self, name: &NodeName, how: &How) -> Result<Picture, MethodError> {
+        let request = encode(&NodeRequest {
+            node: name.as_str().into(),
+            ..NodeRequest::default()
+        });
+        let (method, rows) = (catalog::NodeServices::METHOD, Rows::NodeServices);
+        let (state, picture) = self.picture(method, &request, rows, how).await?;
         let node = state.node(name).map(|entry| entry.node.clone());
         Ok(picture.of(node.map(Content::Node)))
     }
 
     /// Who has an address: the first node by name, else a service one of whose instances has it.
     /// Servers look for it, so that not all that they have travels. Never waits.
-    async fn picture_owner(&self, ip: IpAddr, how: &How) -> Result<Picture, ReadError> {
+    async fn picture_owner(&self, ip: IpAddr, how: &How) -> Result<Picture, MethodError> {
         let how = &How {
             index: Index::ZERO,
             ..how.clone()
         };
-        let context = context(how);
-        let datacenter = self.datacenter(&context);
-        let filter = spellings(ip, "Address");
-        let request = encoded(&DatacenterRequest {
-            datacenter: datacenter.into(),
-            options: QueryOptions {
-                filter: filter.as_str().into(),
-                ..options(&context, Index::ZERO, Duration::ZERO)
-            },
-            ..DatacenterRequest::default()
-        });
-        let request = || Cow::Borrowed(&*request);
-        let asked = self.ask_picture("Catalog.ListNodes", request, Rows::Nodes, how);
-        let (state, picture) = asked.await?;
+        let (method, request) = (catalog::ListNodes::METHOD, with_address(ip, "Address"));
+        let (state, picture) = self.picture(method, &request, Rows::Nodes, how).await?;
         if let Some(entry) = state.nodes().next() {
             let owner = AddressOwner::Node(entry.node.name.clone());
             return Ok(picture.of(Some(Content::Owner(owner))));
         }
-        let filter = spellings(ip, "Service.Address");
-        let request = encoded(&ServiceDumpRequest {
-            datacenter: datacenter.into(),
-            options: QueryOptions {
-                filter: filter.as_str().into(),
-                ..options(&context, Index::ZERO, Duration::ZERO)
-            },
-            ..ServiceDumpRequest::default()
-        });
-        let request = || Cow::Borrowed(&*request);
-        let asked = self.ask_picture("Internal.ServiceDump", request, Rows::Health, how);
-        let (state, picture) = asked.await?;
+        let method = internal::ServiceDump::METHOD;
+        let request = with_address(ip, "Service.Address");
+        let (state, picture) = self.picture(method, &request, Rows::Health, how).await?;
         let service = state.services().next();
         let owner = service.map(|entry| AddressOwner::Service(entry.name.clone()));
         Ok(picture.of(owner.map(Content::Owner)))
     }
 
-    async fn picture(&self, step: &Step<'_>, how: &How) -> Result<(State, Picture), ReadError> {
-        let context = context(how);
-        let left = Wait::begin(how.index, how.wait);
-        let request = || {
-            let options = left.options(&context);
-            Cow::Owned(step.request(self.datacenter(&context), options))
-        };
-        self.ask_picture(step.method, request, step.rows, how).await
-    }
-
-    async fn ask_picture<'a>(
+    async fn picture(
         &self,
         method: &str,
-        request: impl Fn() -> Cow<'a, [u8]> + Send + Sync,
+        request: &[u8],
         rows: Rows,
         how: &How,
-    ) -> Result<(State, Picture), ReadError> {
-        let servers = &self.servers;
-        let (caller, wait) = if how.follows {
-            (&servers.follows, how.wait + how.wait / 16)
-        } else {
-            (&servers.calls, Duration::ZERO)
+    ) -> Result<(State, Picture), MethodError> {
+        let context = RequestContext {
+            consistency: how.consistency,
+            index: Some(how.index),
+            deadline: Some(how.limit),
+            ..RequestContext::default()
         };
-        let deadline = clock::now() + wait + how.limit;
-        let octets = self.ask(caller, method, request, deadline).await?;
+        let (caller, wait) = if how.follows {
+            (&self.servers.follows, how.wait)
+        } else {
+            (&self.servers.calls, Duration::ZERO)
+        };
+        let octets = self.ask(caller, &context, wait, method, request).await?;
         let mut fragment = Fragment::default();
-        let meta = read_answer(&octets, rows, &mut fragment)?;
-        let picture = empty_picture(&meta);
+        let picture = empty_picture(read_answer(&octets, rows, &mut fragment)?);
         Ok((fragment.finish(picture.index), picture))
     }
 
@@ -157,7 +137,7 @@ impl Remote {
         if clock::now() < *servers.heartbeats_from.load_full()? {
             return None;
         }
-        let request = encoded(&HeartbeatRequest {
+        let request = encode(&HeartbeatRequest {
             index: index.0,
             wait: u64::try_from(wait.as_nanos()).ok()?,
         });
@@ -168,7 +148,7 @@ impl Remote {
             servers.heartbeats_from.store(Some(later.into()));
         }
         let octets = answer.ok()?;
-        let picture = empty_picture(&QueryMeta::read(&mut Reader::new(&octets)).ok()?);
+        let picture = empty_picture(QueryMeta::read(&mut Reader::new(&octets)).ok()?);
         if picture.last_contact > CONTACT_MAX {
             // That is longer than an election takes: the others may have a leader.
             servers.rotation.failed(server);
@@ -178,28 +158,22 @@ impl Remote {
 }
 
 /// Makes a picture of what a server says about its answer.
-fn empty_picture(meta: &QueryMeta<'_>) -> Picture {
-    let last_contact = Duration::from_nanos(u64::try_from(meta.last_contact).unwrap_or(0));
+fn empty_picture(meta: QueryMeta<'_>) -> Picture {
+    let meta = ReadMeta::from(meta);
     Picture {
-        index: Index(meta.index).max(Index(1)),
-        last_contact,
-        follows: meta.known_leader && last_contact <= CONTACT_MAX,
+        index: meta.index,
+        last_contact: meta.last_contact,
+        follows: meta.known_leader && meta.last_contact <= CONTACT_MAX,
         content: None,
     }
 }
 
-fn context(how: &How) -> RequestContext {
-    RequestContext {
-        consistency: how.consistency,
-        ..RequestContext::default()
-    }
-}
-
-/// A filter for rows in which `field` is this address: as it is written, and for IPv4 as part of
-/// IPv6, which counts as the same.
-fn spellings(ip: IpAddr, field: &str) -> String {
-    match ip {
-        IpAddr::V4(v4) => format!("{field} == `{v4}` or {field} == `::ffff:{v4}`"),
-        IpAddr::V6(v6) => format!("{field} == `{v6}`"),
-    }
+/// Requests the rows in which `field` is this address. An IPv4 address mapped to IPv6 counts too.
+fn with_address(ip: IpAddr, field: &str) -> Vec<u8> {
+    let mut request = DatacenterRequest::default();
+    request.options.filter = match ip {
+        IpAddr::V4(v4) => format!("{field} == `{v4}` or {field} == `::ffff:{v4}`").into(),
+        IpAddr::V6(v6) => format!("{field} == `{v6}`").into(),
+    };
+    encode(&request)
 }

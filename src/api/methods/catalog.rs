@@ -1,226 +1,325 @@
 //! `Catalog`: nodes and services as registered.
 
-use super::select::{self, Asked};
-use super::{Methods, decode, encode, filter, refused, write_rows};
+use std::sync::Arc;
+
+use super::select::{OneNode, OneService, all_instances};
+use crate::api::MethodError;
+use crate::api::method::{Lookup, Read};
+use crate::api::selection::Selection;
+use crate::api::server::Server;
 use crate::api::wire::{
-    DatacenterRequest, Encode, Map, Named, Node, NodeRequest, NodeService, NodeServiceList,
-    NodeServices, ServiceNode, ServiceRequest, Text,
+    self, DatacenterRequest, Map, Named, Node, NodeRequest, NodeService, ServiceNode,
+    ServiceRequest, Text,
 };
-use crate::api::{Answer, ReadError, Selection, find_node};
-use crate::catalog::{NodeEntry, WatchKey};
+use crate::catalog::{NodeEntry, State, WatchKey};
 use crate::filter::{CatalogRow, NodeRow, RowKind, ServiceRow};
-use crate::rpc::{Answered, Call, Fault};
-use crate::types::RequestContext;
+use crate::types::{Address, Datacenter};
 
-/// `Catalog.ListDatacenters`: their names, the nearest first.
+/// Lists the names of the datacenters, the nearest first.
+#[derive(Debug)]
+pub(crate) struct ListDatacenters;
+
+impl Lookup for ListDatacenters {
+    const METHOD: &'static str = "Catalog.ListDatacenters";
+    type Reply = Vec<String>;
+
+    fn answer(server: &Server) -> Self::Reply {
+        server
+            .datacenters()
+            .iter()
+            .map(ToString::to_string)
+            .collect()
+    }
+}
+
+/// Lists the nodes.
+#[derive(Debug)]
+pub(crate) struct ListNodes(Selection);
+
+impl Read for ListNodes {
+    const METHOD: &'static str = "Catalog.ListNodes";
+    const FIELD: &'static str = "Nodes";
+    type Request<'a> = DatacenterRequest<'a>;
+    type Row<'a> = Node<'a>;
+
+    fn new(request: &DatacenterRequest<'_>) -> Result<Self, MethodError> {
+        let selection = Selection::new(&request.options, RowKind::Node)?
+            .on_nodes(request.node_meta.as_ref(), &request.source);
+        Ok(Self(selection))
+    }
+
+    fn scopes(&self, _: &State) -> Vec<WatchKey> {
+        vec![WatchKey::Nodes]
+    }
+
+    fn size(&self, state: &State) -> usize {
+        self.0.weigh(state.node_count())
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        datacenter: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        let nodes = state.nodes().filter(|entry| {
+            let node = &entry.node;
+            self.0.takes_node(node) && self.0.takes_row(&NodeRow { node, datacenter })
+        });
+        let nodes = self.0.in_order(state, nodes, |entry| entry);
+        nodes.map(|entry| Node::new(entry, datacenter))
+    }
+}
+
+/// Maps each service to its distinct tags, in another order after each change.
 ///
-/// # Errors
-/// A client agent knows no server.
-pub(super) fn list_datacenters(methods: &Methods) -> Answered {
-    let wan = methods.membership.wan.as_ref();
-    let names = methods.api.datacenters(wan);
-    let names = names.map_err(|error| refused(ReadError::from(error)))?;
-    let names: Vec<Text<'_>> = names.iter().map(|name| name.as_str().into()).collect();
-    Ok(encode(&names))
+/// A filter is one on the rows of [`ServiceNodes`]: it leaves the services and tags of matching instances.
+#[derive(Debug)]
+pub(crate) struct ListServices(Selection);
+
+impl Read for ListServices {
+    const METHOD: &'static str = "Catalog.ListServices";
+    const FIELD: &'static str = "Services";
+    const LIST: bool = false;
+    type Request<'a> = DatacenterRequest<'a>;
+    type Row<'a> = Map<'a, Vec<Text<'a>>>;
+
+    fn new(request: &DatacenterRequest<'_>) -> Result<Self, MethodError> {
+        let selection = Selection::new(&request.options, RowKind::Catalog)?
+            .on_nodes(request.node_meta.as_ref(), &request.source);
+        Ok(Self(selection))
+    }
+
+    fn scopes(&self, _: &State) -> Vec<WatchKey> {
+        self.0.keys_of_services()
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        datacenter: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        let services: Vec<(_, Vec<_>)> = if self.0.looks_at_instances() {
+            let services = self.0.tags_of_matches(state, datacenter).into_iter();
+            services
+                .map(|(name, tags)| (name.into(), tags.into_iter().map(Text::from).collect()))
+                .collect()
+        } else {
+            let owned =
+                |tags: Vec<Arc<str>>| tags.iter().map(|tag| tag.to_string().into()).collect();
+            state
+                .services()
+                .map(|entry| (entry.name.as_str().into(), owned(entry.tags())))
+                .collect()
+        };
+        std::iter::once(Map(state.turned(services.into_iter()).collect()))
+    }
+
+    /// Consul 1.8 ignores the filter of this method.
+    fn consul_cannot_select(&self) -> bool {
+        self.0.filter.is_some()
+    }
 }
 
-/// `Catalog.ListNodes`: all nodes; blocks.
-pub(super) async fn list_nodes(methods: &Methods, call: Call<'_>) -> Answered {
-    let request: DatacenterRequest<'_> = decode(call)?;
-    let context = methods.context(&request.datacenter, &request.options, call)?;
-    let options = &request.options;
-    let selection = Selection {
-        filter: filter(options, RowKind::Node)?,
-        ..select::nodes(request.node_meta.as_ref(), &request.source)
-    };
-    let answer = methods.read(&context, &[WatchKey::Nodes]).await?;
-    let rows = select::weigh(&selection, answer.state.nodes().count());
-    let datacenter = methods.api.datacenter().clone();
-    methods
-        .write(answer, rows, "Nodes", move |state, writer| {
-            let nodes = state.nodes().map(AsRef::as_ref);
-            let nodes = nodes.filter(|entry| {
-                let (node, datacenter) = (&*entry.node, &datacenter);
-                selection.takes_node(node) && selection.takes_row(&NodeRow { node, datacenter })
-            });
-            let nodes = selection.in_order(state, None, nodes, |entry| entry);
-            write_rows(nodes, writer, |entry| Node::new(entry, &datacenter));
+/// Lists the names of the services.
+#[derive(Debug)]
+pub(crate) struct ServiceList;
+
+impl Read for ServiceList {
+    const METHOD: &'static str = "Catalog.ServiceList";
+    const FIELD: &'static str = "Services";
+    type Request<'a> = DatacenterRequest<'a>;
+    type Row<'a> = Named<'a>;
+
+    fn new(_: &DatacenterRequest<'_>) -> Result<Self, MethodError> {
+        Ok(Self)
+    }
+
+    fn scopes(&self, _: &State) -> Vec<WatchKey> {
+        vec![WatchKey::Services]
+    }
+
+    fn size(&self, state: &State) -> usize {
+        state.service_count()
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        _: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        state.services().map(|entry| Named {
+            name: entry.name.as_str().into(),
         })
-        .await
+    }
 }
 
-/// `Catalog.ListServices`: each service with its distinct tags; blocks. A filter leaves those with a
-/// matching instance.
-pub(super) async fn list_services(methods: &Methods, call: Call<'_>) -> Answered {
-    let request: DatacenterRequest<'_> = decode(call)?;
-    let context = methods.context(&request.datacenter, &request.options, call)?;
-    let selection = Selection {
-        filter: filter(&request.options, RowKind::Catalog)?,
-        ..select::nodes(request.node_meta.as_ref(), &request.source)
-    };
-    let keys = selection.keys_of_services();
-    let answer = methods.read(&context, &keys).await?;
-    let datacenter = methods.api.datacenter().clone();
-    methods
-        .write(answer, usize::MAX, "Services", move |state, writer| {
-            if selection.looks_at_instances() {
-                let services = selection.tags_of_matches(state, &datacenter).into_iter();
-                let services = services.map(|(name, tags)| (name, tags.into_iter().collect()));
-                let services = state.turned::<_, &str>(services);
-                let pairs = services.map(|(name, tags)| (name.into(), texts(tags)));
-                return Map(pairs.collect()).write(writer);
+/// Lists the instances of a service, or those of all services with an address.
+#[derive(Debug)]
+pub(crate) struct ServiceNodes {
+    service: OneService,
+    address: Option<Address>,
+}
+
+impl Read for ServiceNodes {
+    const METHOD: &'static str = "Catalog.ServiceNodes";
+    const FIELD: &'static str = "ServiceNodes";
+    type Request<'a> = ServiceRequest<'a>;
+    type Row<'a> = ServiceNode<'a>;
+
+    fn new(request: &ServiceRequest<'_>) -> Result<Self, MethodError> {
+        let address = Some(&request.service_address).filter(|text| !text.is_empty());
+        let service = match address {
+            Some(_) => OneService::unnamed(request, RowKind::Catalog)?,
+            None => OneService::new(request, RowKind::Catalog)?,
+        };
+        let address = address
+            .filter(|_| !service.in_mesh)
+            .map(|text| Address::from_text(text));
+        Ok(Self { service, address })
+    }
+
+    fn scopes(&self, _: &State) -> Vec<WatchKey> {
+        if self.address.is_some() {
+            return vec![WatchKey::Services, WatchKey::Nodes];
+        }
+        let key = self.service.key(WatchKey::ServiceInstances);
+        self.service.selection.keys(key)
+    }
+
+    fn size(&self, state: &State) -> usize {
+        match self.address {
+            Some(_) => usize::MAX,
+            None => self.service.size(state),
+        }
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        datacenter: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        let selection = &self.service.selection;
+        let rows: Box<dyn Iterator<Item = _>> = match &self.address {
+            Some(address) => {
+                Box::new(all_instances(state).filter(|(_, it)| it.service.address == *address))
             }
-            let services = state.services();
-            let services = services.map(|entry| (entry.name.as_str(), entry.tags()));
-            let pairs = state.turned(services).map(|(name, tags)| {
-                let tags = tags.iter().map(|tag| Text::Owned(tag.to_string()));
-                (name.into(), tags.collect::<Vec<_>>())
-            });
-            Map(pairs.collect()).write(writer);
-        })
-        .await
-}
-
-fn texts<'a>(tags: impl IntoIterator<Item = &'a str>) -> Vec<Text<'a>> {
-    tags.into_iter().map(Text::from).collect()
-}
-
-/// `Catalog.ServiceList`: the names of all services; blocks.
-pub(super) async fn service_list(methods: &Methods, call: Call<'_>) -> Answered {
-    let request: DatacenterRequest<'_> = decode(call)?;
-    let context = methods.context(&request.datacenter, &request.options, call)?;
-    let keys = [WatchKey::Services];
-    let answer = methods.read(&context, &keys).await?;
-    let rows = answer.state.services().count();
-    methods
-        .write(answer, rows, "Services", |state, writer| {
-            let names = state.services().map(|entry| entry.name.as_str());
-            write_rows(names, writer, |name| Named { name: name.into() });
-        })
-        .await
-}
-
-/// `Catalog.ServiceNodes`: the instances of a service, or all with an address; blocks.
-///
-/// # Errors
-/// Neither a service nor an address is named.
-pub(super) async fn service_nodes(methods: &Methods, call: Call<'_>) -> Answered {
-    let request: ServiceRequest<'_> = decode(call)?;
-    let context = methods.context(&request.datacenter, &request.options, call)?;
-    let options = &request.options;
-    if request.service_name.is_empty() && request.service_address.is_empty() {
-        return Err(refused("Must provide service name"));
-    }
-    let selection = Selection {
-        filter: filter(options, RowKind::Catalog)?,
-        ..select::instances(&request)
-    };
-    let asked = Asked::of(&request);
-    let mut keys = selection.keys(asked.key(WatchKey::ServiceInstances));
-    if matches!(asked, Asked::Address(_)) {
-        keys.push(WatchKey::Nodes);
-    }
-    let answer = methods.read(&context, &keys).await?;
-    let rows = select::weigh(&selection, asked.rows(&answer.state));
-    let datacenter = methods.api.datacenter().clone();
-    methods
-        .write(answer, rows, "ServiceNodes", move |state, writer| {
-            let rows = asked.instances(state).filter(|(node, instance)| {
-                selection.takes_instance(&node.node, instance)
-                    && selection.takes_row(&CatalogRow {
-                        node: NodeRow {
-                            node: &node.node,
-                            datacenter: &datacenter,
-                        },
-                        service: ServiceRow(&instance.service),
-                    })
-            });
-            let rows = selection.in_order(state, None, rows, |(node, _)| node);
-            write_rows(rows, writer, |(node, instance)| {
-                ServiceNode::new(node, instance, &datacenter)
-            });
-        })
-        .await
-}
-
-/// `Catalog.NodeServices`: the node of this name or id with its services by id, or nil; blocks.
-///
-/// # Errors
-/// No node is named.
-pub(super) async fn node_services(methods: &Methods, call: Call<'_>) -> Answered {
-    let request: NodeRequest<'_> = decode(call)?;
-    let context = methods.context(&request.datacenter, &request.options, call)?;
-    let (answer, selection, rows) = services_of_node(methods, &context, &request).await?;
-    let datacenter = methods.api.datacenter().clone();
-    let asked = request.node.into_owned();
-    methods
-        .write(answer, rows, "NodeServices", move |state, writer| {
-            let found = find_node(state, &asked).map(|entry| NodeServices {
-                node: Some(Node::new(entry, &datacenter)),
-                services: Some(Map(services_on(entry, &selection)
-                    .map(|service| (service.id.clone(), service))
-                    .collect())),
-            });
-            found.write(writer);
-        })
-        .await
-}
-
-/// `Catalog.NodeServiceList`: the node of this name or id and a list of its services, or nils;
-/// blocks.
-///
-/// # Errors
-/// No node is named.
-pub(super) async fn node_service_list(methods: &Methods, call: Call<'_>) -> Answered {
-    let request: NodeRequest<'_> = decode(call)?;
-    let context = methods.context(&request.datacenter, &request.options, call)?;
-    let (answer, selection, rows) = services_of_node(methods, &context, &request).await?;
-    let datacenter = methods.api.datacenter().clone();
-    let asked = request.node.into_owned();
-    methods
-        .write(answer, rows, "NodeServices", move |state, writer| {
-            let entry = find_node(state, &asked);
-            let services: Vec<_> = entry
-                .into_iter()
-                .flat_map(|entry| services_on(entry, &selection))
-                .collect();
-            let list = NodeServiceList {
-                node: entry.map(|entry| Node::new(entry, &datacenter)),
-                services: (!services.is_empty()).then_some(services),
+            None => Box::new(self.service.instances(state)),
+        };
+        let rows = rows.filter(|(entry, instance)| {
+            let node = &entry.node;
+            let row = CatalogRow {
+                node: NodeRow { node, datacenter },
+                service: ServiceRow(&instance.service),
             };
-            list.write(writer);
-        })
-        .await
-}
-
-/// The state in which to look at the services of a node, which of them to show, and how many there
-/// are.
-async fn services_of_node(
-    methods: &Methods,
-    context: &RequestContext,
-    request: &NodeRequest<'_>,
-) -> Result<(Answer, Selection, usize), Fault> {
-    let options = &request.options;
-    let selection = Selection {
-        filter: filter(options, RowKind::Service)?,
-        ..Selection::default()
-    };
-    if request.node.is_empty() {
-        return Err(refused("Must provide node"));
+            selection.takes_instance(node, instance) && selection.takes_row(&row)
+        });
+        let rows = selection.in_order(state, rows, |(node, _)| node);
+        rows.map(|(node, instance)| ServiceNode::new(node, instance, datacenter))
     }
-    let state = methods.api.reader().state();
-    let found = find_node(&state, &request.node).map(|entry| entry.node.name.clone());
-    let name = found.or_else(|| request.node.parse().ok());
-    // All nodes where there can be none of the name.
-    let key = name.map_or(WatchKey::Nodes, WatchKey::NodeServices);
-    let answer = methods.read(context, &[key]).await?;
-    let found = find_node(&answer.state, &request.node);
-    let rows = found.map_or(0, |entry| entry.instances().count());
-    let rows = select::weigh(&selection, rows);
-    Ok((answer, selection, rows))
 }
 
-/// The services on a node that are to be shown.
+/// Gives a node with its services by id, or nil.
+#[derive(Debug)]
+pub(crate) struct NodeServices(OneNode);
+
+impl Read for NodeServices {
+    const METHOD: &'static str = "Catalog.NodeServices";
+    const FIELD: &'static str = "NodeServices";
+    const LIST: bool = false;
+    type Request<'a> = NodeRequest<'a>;
+    type Row<'a> = wire::NodeServices<'a>;
+
+    fn new(request: &NodeRequest<'_>) -> Result<Self, MethodError> {
+        OneNode::new(request).map(Self)
+    }
+
+    fn scopes(&self, state: &State) -> Vec<WatchKey> {
+        self.0.scopes(state)
+    }
+
+    fn size(&self, state: &State) -> usize {
+        self.0.size(state)
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        datacenter: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        self.0.find(state).into_iter().map(|entry| {
+            let services = services_on(entry, &self.0.selection).map(|it| (it.id.clone(), it));
+            wire::NodeServices {
+                node: Some(Node::new(entry, datacenter)),
+                services: Some(Map(services.collect())),
+            }
+        })
+    }
+}
+
+/// Gives a node with a list of its services; both are nil if there is no such node.
+#[derive(Debug)]
+pub(crate) struct NodeServiceList(OneNode);
+
+impl Read for NodeServiceList {
+    const METHOD: &'static str = "Catalog.NodeServiceList";
+    const FIELD: &'static str = "NodeServices";
+    const LIST: bool = false;
+    type Request<'a> = NodeRequest<'a>;
+    type Row<'a> = wire::NodeServiceList<'a>;
+
+    fn new(request: &NodeRequest<'_>) -> Result<Self, MethodError> {
+        OneNode::new(request).map(Self)
+    }
+
+    fn scopes(&self, state: &State) -> Vec<WatchKey> {
+        self.0.scopes(state)
+    }
+
+    fn size(&self, state: &State) -> usize {
+        self.0.size(state)
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        datacenter: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        let entry = self.0.find(state);
+        let services = entry.map(|entry| services_on(entry, &self.0.selection).collect::<Vec<_>>());
+        std::iter::once(wire::NodeServiceList {
+            node: entry.map(|entry| Node::new(entry, datacenter)),
+            services: services.filter(|services| !services.is_empty()),
+        })
+    }
+}
+
+/// Lists the services behind a gateway: none, since herald has no gateways.
+#[derive(Debug)]
+pub(crate) struct GatewayServices;
+
+impl Read for GatewayServices {
+    const METHOD: &'static str = "Catalog.GatewayServices";
+    const FIELD: &'static str = "Services";
+    type Request<'a> = ServiceRequest<'a>;
+    type Row<'a> = Named<'a>;
+
+    fn new(_: &ServiceRequest<'_>) -> Result<Self, MethodError> {
+        Ok(Self)
+    }
+
+    fn scopes(&self, _: &State) -> Vec<WatchKey> {
+        vec![WatchKey::Services]
+    }
+
+    fn size(&self, _: &State) -> usize {
+        0
+    }
+
+    fn rows<'a>(&'a self, _: &'a State, _: &'a Datacenter) -> impl Iterator<Item = Self::Row<'a>> {
+        std::iter::empty()
+    }
+}
+
 fn services_on<'a>(
     entry: &'a NodeEntry,
     selection: &Selection,
@@ -228,14 +327,4 @@ fn services_on<'a>(
     let instances = entry.instances();
     let shown = instances.filter(|it| selection.takes_row(&ServiceRow(&it.service)));
     shown.map(|instance| NodeService::new(instance))
-}
-
-/// `Catalog.GatewayServices`: there are no gateways, so that there are none behind them.
-pub(super) async fn gateway_services(methods: &Methods, call: Call<'_>) -> Answered {
-    let request: ServiceRequest<'_> = decode(call)?;
-    let context = methods.context(&request.datacenter, &request.options, call)?;
-    let keys = [WatchKey::Services];
-    let answer = methods.read(&context, &keys).await?;
-    let none = |_: &_, writer: &mut crate::msgpack::Writer<'_>| writer.nil();
-    methods.write(answer, 0, "Services", none).await
 }

@@ -47,9 +47,9 @@ impl Fixture {
             lan: pool(Scope::Lan, "rsrv", Ipv4Addr::LOCALHOST, &tasks),
             wan: Some(pool(Scope::Wan, "rsrv.dc1", Ipv4Addr::LOCALHOST, &tasks)),
         };
-        let api = Api::new(config, reader, proposer);
+        let api = Api::new(config, reader, proposer).in_pools(Some(membership.clone()));
         Self {
-            methods: Methods::new(api, membership, 2),
+            methods: Methods::new(api, membership),
             tasks,
         }
     }
@@ -116,7 +116,7 @@ impl Fixture {
     pub(super) async fn write(&self, operation: Operation) -> Index {
         let context = RequestContext::default();
         let api = &self.methods.api;
-        api.write(&context, vec![operation]).await.unwrap()
+        api.apply(&context, vec![operation]).await.unwrap()
     }
 }
 

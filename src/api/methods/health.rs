@@ -1,177 +1,207 @@
 //! `Health`: checks, and instances with the checks that decide about them.
 
-use super::select::{self, Asked};
-use super::{Methods, decode, filter, refused, write_rows};
+use super::select::{OneService, node_name};
+use crate::api::MethodError;
+use crate::api::method::Read;
+use crate::api::selection::{HealthFilter, Selection, hides_doubted};
 use crate::api::wire::{CheckServiceNode, HealthCheck, NodeRequest, ServiceRequest, StateRequest};
-use crate::api::{HealthFilter, Selection, by_check, hides_doubted};
-use crate::catalog::{CheckEntry, Instance, NodeEntry, WatchKey};
+use crate::catalog::{CheckEntry, NodeEntry, State, WatchKey};
 use crate::filter::{HealthRow, RowKind, check_row};
-use crate::rpc::{Answered, Call};
-use crate::types::{NodeName, Status};
+use crate::types::{Datacenter, NodeName, Status};
 
-/// `Health.ServiceNodes`: the instances of a service with nodes and checks; blocks. Agents leave out
-/// failing ones themselves, those of Consul from 1.19 on have the server do it. Doubted ones are left
-/// out where others are healthy; agents of herald, which know what that means, are told them marked.
-///
-/// # Errors
-/// No service is named.
-pub(super) async fn service_nodes(methods: &Methods, call: Call<'_>) -> Answered {
-    let request: ServiceRequest<'_> = decode(call)?;
-    let context = methods.context(&request.datacenter, &request.options, call)?;
-    let options = &request.options;
-    if request.service_name.is_empty() {
-        return Err(refused("Must provide service name"));
-    }
-    let selection = Selection {
-        filter: filter(options, RowKind::Health)?,
-        health: health_filter(request.health_filter),
-        ..select::instances(&request)
-    };
-    let (asked, marks) = (Asked::service(&request), request.doubted);
-    let keys = [asked.key(WatchKey::ServiceHealth)];
-    let answer = methods.read(&context, &keys).await?;
-    let rows = select::weigh(&selection, asked.rows(&answer.state));
-    let datacenter = methods.api.datacenter().clone();
-    methods
-        .write(answer, rows, "Nodes", move |state, writer| {
-            let rows = || {
-                asked.instances(state).filter(|&(node, instance)| {
-                    selection.takes_healthy(node, instance)
-                        && selection.takes_row(&HealthRow {
-                            node,
-                            instance,
-                            datacenter: &datacenter,
-                        })
-                })
-            };
-            let hides = !marks && hides_doubted(state, rows());
-            let shown = rows().filter(|(node, _)| !(hides && node.doubted));
-            let shown = selection.in_order(state, None, shown, |(node, _)| node);
-            write_rows(shown, writer, |(node, instance)| CheckServiceNode {
-                doubted: marks && node.doubted,
-                ..CheckServiceNode::new(node, instance, &datacenter)
-            });
+/// Lists the instances of a service with their nodes and checks.
+#[derive(Debug)]
+pub(crate) struct ServiceNodes {
+    service: OneService,
+    /// Whether instances on doubted nodes are marked; else they are left out where others pass.
+    marks_doubted: bool,
+}
+
+impl Read for ServiceNodes {
+    const METHOD: &'static str = "Health.ServiceNodes";
+    const FIELD: &'static str = "Nodes";
+    type Request<'a> = ServiceRequest<'a>;
+    type Row<'a> = CheckServiceNode<'a>;
+
+    fn new(request: &ServiceRequest<'_>) -> Result<Self, MethodError> {
+        let mut service = OneService::new(request, RowKind::Health)?;
+        service.selection.health = HealthFilter::numbered(request.health_filter);
+        Ok(Self {
+            service,
+            marks_doubted: request.doubted,
         })
-        .await
-}
+    }
 
-/// What a number of `HealthFilterType` asks for. One that is not known shows all, as no number does.
-fn health_filter(number: i64) -> HealthFilter {
-    match number {
-        1 => HealthFilter::NotCritical,
-        2 => HealthFilter::Passing,
-        _ => HealthFilter::All,
+    fn scopes(&self, _: &State) -> Vec<WatchKey> {
+        vec![self.service.key(WatchKey::ServiceHealth)]
+    }
+
+    fn size(&self, state: &State) -> usize {
+        self.service.size(state)
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        datacenter: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        let selection = &self.service.selection;
+        let rows = || {
+            self.service.instances(state).filter(|&(node, instance)| {
+                let row = HealthRow {
+                    node,
+                    instance,
+                    datacenter,
+                };
+                selection.takes_healthy(node, instance) && selection.takes_row(&row)
+            })
+        };
+        let hides = !self.marks_doubted && hides_doubted(state, rows());
+        let shown = rows().filter(move |(node, _)| !(hides && node.doubted));
+        let shown = selection.in_order(state, shown, |(node, _)| node);
+        shown.map(|(node, instance)| CheckServiceNode {
+            doubted: self.marks_doubted && node.doubted,
+            ..CheckServiceNode::new(node, instance, datacenter)
+        })
+    }
+
+    /// Servers of Consul select by health only from 1.19 on.
+    fn keeps(&self, row: &CheckServiceNode<'_>) -> bool {
+        let health = self.service.selection.health;
+        let mut checks = row.checks.iter().flatten();
+        checks.all(|check| health.takes(check.status.parse().unwrap_or(Status::Critical)))
     }
 }
 
-/// `Health.NodeChecks`: the checks of a node and of its services; blocks.
-///
-/// # Errors
-/// No node is named.
-pub(super) async fn node_checks(methods: &Methods, call: Call<'_>) -> Answered {
-    let request: NodeRequest<'_> = decode(call)?;
-    let context = methods.context(&request.datacenter, &request.options, call)?;
-    let options = &request.options;
-    if request.node.is_empty() {
-        return Err(refused("Must provide node"));
+/// Lists the checks of a node and of its services.
+#[derive(Debug)]
+pub(crate) struct NodeChecks {
+    name: Option<NodeName>,
+    selection: Selection,
+}
+
+impl Read for NodeChecks {
+    const METHOD: &'static str = "Health.NodeChecks";
+    const FIELD: &'static str = "HealthChecks";
+    type Request<'a> = NodeRequest<'a>;
+    type Row<'a> = HealthCheck<'a>;
+
+    fn new(request: &NodeRequest<'_>) -> Result<Self, MethodError> {
+        Ok(Self {
+            name: node_name(request)?,
+            selection: Selection::new(&request.options, RowKind::Check)?,
+        })
     }
-    let selection = Selection {
-        filter: filter(options, RowKind::Check)?,
-        ..Selection::default()
-    };
-    let name = request.node.parse::<NodeName>().ok();
-    let key = name.clone().map_or(WatchKey::Nodes, WatchKey::NodeChecks);
-    let answer = methods.read(&context, &[key]).await?;
-    let entry = name.as_ref().and_then(|name| answer.state.node(name));
-    let rows = entry.map_or(0, |entry| entry.checks().count());
-    let rows = select::weigh(&selection, rows);
-    methods
-        .write(answer, rows, "HealthChecks", move |state, writer| {
-            let entry = name.and_then(|name| state.node(&name)).into_iter();
-            let rows = entry.flat_map(|node| node.checks().map(move |check| on(node, check)));
-            write_rows(rows.filter(|row| takes(&selection, row)), writer, shape);
-        })
-        .await
-}
 
-/// `Health.ServiceChecks`: the checks of a service's instances; blocks.
-///
-/// # Errors
-/// No service is named.
-pub(super) async fn service_checks(methods: &Methods, call: Call<'_>) -> Answered {
-    let request: ServiceRequest<'_> = decode(call)?;
-    let context = methods.context(&request.datacenter, &request.options, call)?;
-    let options = &request.options;
-    if request.service_name.is_empty() {
-        return Err(refused("Must provide service name"));
+    fn scopes(&self, _: &State) -> Vec<WatchKey> {
+        let name = self.name.clone();
+        vec![name.map_or(WatchKey::Nodes, WatchKey::NodeChecks)]
     }
-    let selection = Selection {
-        filter: filter(options, RowKind::Check)?,
-        ..select::nodes(request.node_meta.as_ref(), &request.source)
-    };
-    let asked = Asked::service(&request);
-    let keys = selection.keys(asked.key(WatchKey::ServiceChecks));
-    let answer = methods.read(&context, &keys).await?;
-    let rows = select::weigh(&selection, asked.rows(&answer.state));
-    methods
-        .write(answer, rows, "HealthChecks", move |state, writer| {
-            let rows = asked.instances(state);
-            let rows = rows.filter(|(node, _)| selection.takes_node(&node.node));
-            let rows = rows.flat_map(|(node, instance)| {
-                let checks = instance.checks.iter();
-                checks.map(move |check| (node, &**check, Some(instance)))
-            });
-            let rows = rows.filter(|row| takes(&selection, row));
-            let rows = by_check(rows, |(node, check, _)| (node, check));
-            let rows = selection.in_order(state, None, rows, |(node, ..)| node);
-            write_rows(rows, writer, shape);
+
+    fn size(&self, state: &State) -> usize {
+        let entry = self.name.as_ref().and_then(|name| state.node(name));
+        self.selection
+            .weigh(entry.map_or(0, |entry| entry.checks().count()))
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        _: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        let node = self.name.iter().filter_map(|name| state.node(name));
+        let checks = node.flat_map(|node| node.checks().map(|check| (&**node, &**check)));
+        select(&self.selection, state, checks)
+    }
+}
+
+/// Lists the checks of a service's instances, by node and id.
+#[derive(Debug)]
+pub(crate) struct ServiceChecks(OneService);
+
+impl Read for ServiceChecks {
+    const METHOD: &'static str = "Health.ServiceChecks";
+    const FIELD: &'static str = "HealthChecks";
+    type Request<'a> = ServiceRequest<'a>;
+    type Row<'a> = HealthCheck<'a>;
+
+    fn new(request: &ServiceRequest<'_>) -> Result<Self, MethodError> {
+        OneService::new(request, RowKind::Check).map(Self)
+    }
+
+    fn scopes(&self, _: &State) -> Vec<WatchKey> {
+        self.0.selection.keys(self.0.key(WatchKey::ServiceChecks))
+    }
+
+    fn size(&self, state: &State) -> usize {
+        self.0.size(state)
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        _: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        let checks = self
+            .0
+            .instances(state)
+            .flat_map(|(node, instance)| instance.checks.iter().map(move |check| (node, &**check)));
+        let mut checks: Vec<_> = checks.collect();
+        checks.sort_by_key(|&(node, entry)| (&node.node.name, &entry.check.id));
+        select(&self.0.selection, state, checks.into_iter())
+    }
+}
+
+/// Lists the checks with a status, or all for `any`. An unknown status has none.
+#[derive(Debug)]
+pub(crate) struct ChecksInState {
+    status: String,
+    selection: Selection,
+}
+
+impl Read for ChecksInState {
+    const METHOD: &'static str = "Health.ChecksInState";
+    const FIELD: &'static str = "HealthChecks";
+    type Request<'a> = StateRequest<'a>;
+    type Row<'a> = HealthCheck<'a>;
+
+    fn new(request: &StateRequest<'_>) -> Result<Self, MethodError> {
+        Ok(Self {
+            status: request.state.to_string(),
+            selection: Selection::new(&request.options, RowKind::Check)?
+                .on_nodes(request.node_meta.as_ref(), &request.source),
         })
-        .await
+    }
+
+    fn scopes(&self, _: &State) -> Vec<WatchKey> {
+        self.selection.keys(WatchKey::Checks)
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        _: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        let checks = state
+            .nodes()
+            .flat_map(|node| node.checks().map(|check| (&**node, &**check)));
+        let checks = checks
+            .filter(|(_, entry)| ["any", entry.check.status.as_str()].contains(&&*self.status));
+        select(&self.selection, state, checks)
+    }
 }
 
-/// `Health.ChecksInState`: the checks in a state, or all for `any`; blocks. There are none in a
-/// state that does not exist.
-pub(super) async fn checks_in_state(methods: &Methods, call: Call<'_>) -> Answered {
-    let request: StateRequest<'_> = decode(call)?;
-    let context = methods.context(&request.datacenter, &request.options, call)?;
-    let options = &request.options;
-    let selection = Selection {
-        filter: filter(options, RowKind::Check)?,
-        ..select::nodes(request.node_meta.as_ref(), &request.source)
-    };
-    let status = match &*request.state {
-        "any" => Some(None),
-        state => state.parse::<Status>().ok().map(Some),
-    };
-    let keys = selection.keys(WatchKey::Checks);
-    let answer = methods.read(&context, &keys).await?;
-    let rows = status.map_or(0, |_| usize::MAX);
-    methods
-        .write(answer, rows, "HealthChecks", move |state, writer| {
-            let rows = status
-                .into_iter()
-                .flat_map(|status| state.checks_in(status));
-            let rows =
-                rows.map(|(node, check, owner)| (&**node, &**check, owner.map(AsRef::as_ref)));
-            let rows = rows.filter(|row| selection.takes_node(&row.0.node));
-            let rows = rows.filter(|row| takes(&selection, row));
-            let rows = selection.in_order(state, None, rows, |(node, ..)| node);
-            write_rows(rows, writer, shape);
-        })
-        .await
-}
-
-/// A check on its node, with the instance that it belongs to.
-type Owned<'a> = (&'a NodeEntry, &'a CheckEntry, Option<&'a Instance>);
-
-fn on<'a>(node: &'a NodeEntry, check: &'a CheckEntry) -> Owned<'a> {
-    (node, check, node.owner_of(check).map(AsRef::as_ref))
-}
-
-fn takes(selection: &Selection, (node, check, owner): &Owned<'_>) -> bool {
-    selection.takes_row(&check_row(node, &check.check, *owner))
-}
-
-fn shape((node, check, owner): Owned<'_>) -> HealthCheck<'_> {
-    HealthCheck::new(node, check, owner)
+/// Makes rows of the checks that `selection` takes, in its order.
+fn select<'a>(
+    selection: &'a Selection,
+    state: &State,
+    checks: impl Iterator<Item = (&'a NodeEntry, &'a CheckEntry)> + 'a,
+) -> impl Iterator<Item = HealthCheck<'a>> {
+    let rows = checks.map(|(node, entry)| (node, entry, node.owner_of(entry).map(AsRef::as_ref)));
+    let rows = rows.filter(|(node, entry, owner)| {
+        selection.takes_node(&node.node)
+            && selection.takes_row(&check_row(node, &entry.check, *owner))
+    });
+    let rows = selection.in_order(state, rows, |(node, ..)| node);
+    rows.map(|(node, entry, owner)| HealthCheck::new(node, entry, owner))
 }

@@ -1,109 +1,119 @@
-//! What requests ask for: which rows, and what their reads watch.
+//! Validated requests that several reads share: for one service, and for one node.
 
-use crate::api::wire::{Map, QuerySource, ServiceRequest, Text};
-use crate::api::{Selection, instances_of};
+use crate::api::MethodError;
+use crate::api::selection::{Selection, find_node, instances_of};
+use crate::api::wire::{NodeRequest, ServiceRequest};
 use crate::catalog::{Instance, NodeEntry, State, WatchKey};
-use crate::types::{Address, ServiceName};
+use crate::filter::RowKind;
+use crate::types::{NodeName, ServiceName};
 
-/// A service, all instances with an address, or what cannot exist.
-#[derive(Clone, Debug)]
-pub(super) enum Asked {
-    Service(ServiceName),
-    Address(Address),
-    Nothing,
+/// A request for instances of one service.
+#[derive(Debug)]
+pub(super) struct OneService {
+    /// `None` for a name that no service can have.
+    name: Option<ServiceName>,
+    /// Whether its proxies or gateways are asked for, of which there are none.
+    pub(super) in_mesh: bool,
+    pub(super) selection: Selection,
 }
 
-impl Asked {
-    /// What a request names, an address before a service.
-    pub(super) fn of(request: &ServiceRequest<'_>) -> Self {
-        if request.service_address.is_empty() || request.connect || request.ingress {
-            return Self::service(request);
+impl OneService {
+    /// Validates a request that must name a service.
+    pub(super) fn new(request: &ServiceRequest<'_>, rows: RowKind) -> Result<Self, MethodError> {
+        if request.service_name.is_empty() {
+            return Err(MethodError::invalid("Must provide service name"));
         }
-        Self::Address(Address::from_text(&request.service_address))
+        Self::unnamed(request, rows)
     }
 
-    /// The service that a request names. There are neither proxies nor gateways.
-    pub(super) fn service(request: &ServiceRequest<'_>) -> Self {
-        if request.connect || request.ingress {
-            return Self::Nothing;
-        }
-        match request.service_name.parse() {
-            Ok(name) => Self::Service(name),
-            Err(_) => Self::Nothing,
-        }
+    /// Validates a request that need not name a service.
+    pub(super) fn unnamed(
+        request: &ServiceRequest<'_>,
+        rows: RowKind,
+    ) -> Result<Self, MethodError> {
+        let mut selection = Selection::new(&request.options, rows)?
+            .on_nodes(request.node_meta.as_ref(), &request.source);
+        // Agents before 1.3 send one tag in a field of its own.
+        let tags = match &request.service_tag {
+            tag if tag.is_empty() => request.service_tags.as_deref().unwrap_or_default(),
+            tag => std::slice::from_ref(tag),
+        };
+        let tags = tags
+            .iter()
+            .filter(|tag| request.tag_filter && !tag.is_empty());
+        selection.tags = tags.map(ToString::to_string).collect();
+        Ok(Self {
+            name: request.service_name.parse().ok(),
+            in_mesh: request.connect || request.ingress,
+            selection,
+        })
     }
 
-    /// What a read of it watches; `of_service` for one service.
-    pub(super) fn key(&self, of_service: impl FnOnce(ServiceName) -> WatchKey) -> WatchKey {
-        match self {
-            Self::Service(name) => of_service(name.clone()),
-            Self::Address(_) | Self::Nothing => WatchKey::Services,
-        }
+    pub(super) fn key(&self, of_service: fn(ServiceName) -> WatchKey) -> WatchKey {
+        self.name.clone().map_or(WatchKey::Services, of_service)
     }
 
-    /// At most so many rows.
-    pub(super) fn rows(&self, state: &State) -> usize {
-        match self {
-            Self::Service(name) => state.service(name).map_or(0, |entry| entry.len()),
-            Self::Address(_) => usize::MAX,
-            Self::Nothing => 0,
-        }
+    pub(super) fn size(&self, state: &State) -> usize {
+        let entry = self.name.as_ref().and_then(|name| state.service(name));
+        self.selection.weigh(entry.map_or(0, |entry| entry.len()))
     }
 
-    /// Its instances, each with its node.
+    /// Gives all instances with their nodes, whether they are selected or not.
     pub(super) fn instances<'a>(
         &'a self,
         state: &'a State,
-    ) -> Box<dyn Iterator<Item = (&'a NodeEntry, &'a Instance)> + 'a> {
-        match self {
-            Self::Service(name) => {
-                let rows = instances_of(state, name);
-                Box::new(rows.map(|(node, instance)| (&**node, &**instance)))
-            }
-            Self::Address(address) => {
-                let all = state.nodes().flat_map(|node| {
-                    let instances = node.instances();
-                    instances.map(move |instance| (&**node, &**instance))
-                });
-                Box::new(all.filter(move |(_, instance)| instance.service.address == *address))
-            }
-            Self::Nothing => Box::new(std::iter::empty()),
-        }
+    ) -> impl Iterator<Item = (&'a NodeEntry, &'a Instance)> {
+        let name = self.name.iter().filter(|_| !self.in_mesh);
+        name.flat_map(|name| instances_of(state, name))
     }
 }
 
-/// Nodes with this metadata, the nearest first.
-pub(super) fn nodes(node_meta: Option<&Map<'_, Text<'_>>>, source: &QuerySource<'_>) -> Selection {
-    let pairs = node_meta.into_iter().flat_map(|map| &map.0);
-    let pairs = pairs.map(|(key, value)| (key.to_string(), value.to_string()));
-    let near = Some(&source.node).filter(|node| !node.is_empty());
-    Selection {
-        node_meta: pairs.collect(),
-        near: near.map(ToString::to_string),
-        ..Selection::default()
+/// A request for the services on one node, by its name or id.
+#[derive(Debug)]
+pub(super) struct OneNode {
+    name_or_id: String,
+    pub(super) selection: Selection,
+}
+
+impl OneNode {
+    pub(super) fn new(request: &NodeRequest<'_>) -> Result<Self, MethodError> {
+        let selection = Selection::new(&request.options, RowKind::Service)?;
+        node_name(request)?;
+        Ok(Self {
+            name_or_id: request.node.to_string(),
+            selection,
+        })
+    }
+
+    pub(super) fn find<'a>(&self, state: &'a State) -> Option<&'a NodeEntry> {
+        find_node(state, &self.name_or_id)
+    }
+
+    pub(super) fn scopes(&self, state: &State) -> Vec<WatchKey> {
+        let found = self.find(state).map(|entry| entry.node.name.clone());
+        let name = found.or_else(|| self.name_or_id.parse().ok());
+        vec![name.map_or(WatchKey::Nodes, WatchKey::NodeServices)]
+    }
+
+    pub(super) fn size(&self, state: &State) -> usize {
+        self.selection.weigh(
+            self.find(state)
+                .map_or(0, |entry| entry.instances().count()),
+        )
     }
 }
 
-/// Instances with these tags too.
-pub(super) fn instances(request: &ServiceRequest<'_>) -> Selection {
-    // Agents before 1.3 send one tag in a field of its own.
-    let tags = match &request.service_tag {
-        tag if tag.is_empty() => request.service_tags.iter().flatten().collect(),
-        tag => vec![tag],
-    };
-    let tags = tags.into_iter();
-    let tags = tags.filter(|tag| request.tag_filter && !tag.is_empty());
-    Selection {
-        tags: tags.map(ToString::to_string).collect(),
-        ..nodes(request.node_meta.as_ref(), &request.source)
+/// Gives the node that a request must name; `None` for a name that no node can have.
+pub(super) fn node_name(request: &NodeRequest<'_>) -> Result<Option<NodeName>, MethodError> {
+    if request.node.is_empty() {
+        return Err(MethodError::invalid("Must provide node"));
     }
+    Ok(request.node.parse().ok())
 }
 
-/// As many rows as count for the time that they take: a filter may make each one slow.
-pub(super) fn weigh(selection: &Selection, rows: usize) -> usize {
-    if selection.is_costly() {
-        usize::MAX
-    } else {
-        rows
-    }
+/// Gives every instance with its node, by node and id.
+pub(super) fn all_instances(state: &State) -> impl Iterator<Item = (&NodeEntry, &Instance)> {
+    state
+        .nodes()
+        .flat_map(|node| node.instances().map(|instance| (&**node, &**instance)))
 }

@@ -1,9 +1,11 @@
 //! Rows of a small catalog: two nodes, each with an instance of `web`.
 
+use std::sync::Arc;
+
 use super::*;
 use crate::catalog::{Command, Location, Operation, Registration, open_server};
 use crate::filter::{RowKind, ServiceRow};
-use crate::types::{Address, Check, CheckType, Meta, Service, Weights};
+use crate::types::{Address, Check, CheckType, Coordinate, Meta, Service, Weights};
 
 /// A node with an instance of `web` with this tag, and a check on each with these states.
 fn registration(node: &str, tag: &str, states: [Status; 2]) -> Operation {
@@ -74,26 +76,26 @@ fn state() -> Arc<State> {
 }
 
 /// Nodes of the instances of `web` that a selection shows, in its order.
-fn shown(selection: &Selection, own: Option<&str>) -> String {
+fn shown(selection: &Selection) -> String {
     let (state, web) = (state(), "web".parse().unwrap());
-    let own: Option<NodeName> = own.map(|name| name.parse().unwrap());
+
     let rows = instances_of(&state, &web)
         .filter(|(node, instance)| selection.takes_healthy(node, instance))
         .filter(|(_, instance)| selection.takes_row(&ServiceRow(&instance.service)));
-    let rows = selection.in_order(&state, own.as_ref(), rows, |(node, _)| node);
+    let rows = selection.in_order(&state, rows, |(node, _)| node);
     rows.map(|(node, _)| node.node.name.as_str()).collect()
 }
 
 fn near(node: &str) -> Selection {
     Selection {
-        near: Some(node.into()),
+        near: node.parse().ok(),
         ..Selection::default()
     }
 }
 
 #[test]
 fn nothing_that_is_asked_for_shows_all_by_name() {
-    assert_eq!(shown(&Selection::default(), Some("b")), "abc");
+    assert_eq!(shown(&Selection::default()), "abc");
 }
 
 #[test]
@@ -108,7 +110,7 @@ fn an_instance_has_all_tags_in_any_case() {
             tags: tags.iter().map(ToString::to_string).collect(),
             ..Selection::default()
         };
-        assert_eq!(shown(&selection, None), expected, "{tags:?}");
+        assert_eq!(shown(&selection), expected, "{tags:?}");
     }
 }
 
@@ -121,8 +123,8 @@ fn a_node_has_all_of_the_metadata() {
             ..Selection::default()
         }
     };
-    assert_eq!(shown(&on(&[("on", "b")]), None), "b");
-    assert_eq!(shown(&on(&[("on", "b"), ("off", "")]), None), "");
+    assert_eq!(shown(&on(&[("on", "b")])), "b");
+    assert_eq!(shown(&on(&[("on", "b"), ("off", "")])), "");
     assert!(on(&[("on", "b")]).looks_at_nodes());
     assert!(!Selection::default().looks_at_nodes());
 }
@@ -133,7 +135,7 @@ fn neither_a_warning_nor_a_check_of_the_node_may_be_in_the_way_of_passing() {
         health: HealthFilter::Passing,
         ..Selection::default()
     };
-    assert_eq!(shown(&selection, None), "b");
+    assert_eq!(shown(&selection), "b");
 }
 
 #[test]
@@ -143,26 +145,19 @@ fn a_filter_leaves_what_it_matches() {
         filter: Some(filter),
         ..Selection::default()
     };
-    assert_eq!(shown(&selection, None), "b");
+    assert_eq!(shown(&selection), "b");
 }
 
 #[test]
 fn the_nearest_come_first_and_those_that_are_nowhere_last() {
-    assert_eq!(shown(&near("a"), None), "abc");
-    assert_eq!(shown(&near("b"), None), "bac");
-    assert_eq!(shown(&near("_agent"), Some("b")), "bac");
+    assert_eq!(shown(&near("a")), "abc");
+    assert_eq!(shown(&near("b")), "bac");
 }
 
 #[test]
 fn rows_keep_their_order_where_nobody_knows_from_where_to_measure() {
-    for (asked, own) in [
-        ("c", None),
-        ("nobody", None),
-        ("no such name", None),
-        ("_agent", None),
-        ("_agent", Some("c")),
-    ] {
-        assert_eq!(shown(&near(asked), own), "abc", "{asked}");
+    for asked in ["c", "nobody", "no such name", "_agent"] {
+        assert_eq!(shown(&near(asked)), "abc", "{asked}");
     }
 }
 

@@ -18,7 +18,7 @@ use super::follow::{Follower, Shared};
 use super::held::{Held, HoldError};
 use super::missing::Missing;
 use super::{
-    CONTACT_MAX, Config, Content, Heard, How, Picture, Presence, ReadError, Start, WantError,
+    CONTACT_MAX, Config, Content, Heard, How, MethodError, Picture, Presence, Start, WantError,
     Wanted,
 };
 use crate::catalog::Reader;
@@ -52,7 +52,7 @@ pub(super) enum Told {
     Read {
         wanted: Wanted,
         fresh: bool,
-        outcome: Result<Picture, ReadError>,
+        outcome: Result<Picture, MethodError>,
     },
     /// A view was read again; nothing has changed if there is no picture.
     Followed {
@@ -331,7 +331,7 @@ impl Keeper {
     }
 
     /// A read has ended that somebody waited for.
-    fn end(&mut self, wanted: Wanted, fresh: bool, outcome: Result<Picture, ReadError>) {
+    fn end(&mut self, wanted: Wanted, fresh: bool, outcome: Result<Picture, MethodError>) {
         self.budget.end();
         let key = (wanted, fresh);
         let Some(waiting) = self.reading.remove(&key) else {

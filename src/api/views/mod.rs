@@ -30,7 +30,7 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::ReadError;
+use super::MethodError;
 use crate::catalog::{Reader, Writer};
 use crate::metrics::Metrics;
 use crate::task::Tasks;
@@ -77,7 +77,7 @@ pub enum WantError {
     Busy,
     /// No server gave an answer.
     #[error(transparent)]
-    Read(#[from] ReadError),
+    Read(#[from] MethodError),
     /// A server's answer could not be taken in.
     #[error("the answer of a server makes no sense: {0}")]
     Answer(String),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Wanted;
-use crate::api::ReadError;
+use crate::api::MethodError;
 use crate::catalog::State;
 use crate::catalog::state::AddressOwner;
 use crate::rpc::Pending;
@@ -64,7 +64,7 @@ impl Picture {
 
 /// A read under way.
 pub(in crate::api) type Reading<'a> =
-    Pin<Box<dyn Future<Output = Result<Picture, ReadError>> + Send + 'a>>;
+    Pin<Box<dyn Future<Output = Result<Picture, MethodError>> + Send + 'a>>;
 
 /// Whoever can be asked: servers, or what stands for them in tests.
 pub(in crate::api) trait Source: Debug + Send + Sync + 'static {

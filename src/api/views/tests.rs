@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use tokio::sync::Notify;
 
 use super::*;
-use crate::api::NoServers;
 use crate::catalog::fragment::{Fragment, Stamps};
 use crate::catalog::open_client;
 use crate::catalog::state::AddressOwner;
@@ -67,7 +66,7 @@ impl Servers {
         }
     }
 
-    async fn answer(&self, wanted: &Wanted, how: &How) -> Result<Picture, ReadError> {
+    async fn answer(&self, wanted: &Wanted, how: &How) -> Result<Picture, MethodError> {
         let count = if how.follows {
             &self.follows
         } else {
@@ -79,7 +78,7 @@ impl Servers {
         tokio::time::sleep(Duration::from_millis(1)).await;
         loop {
             if self.down.load(Ordering::Relaxed) {
-                return Err(NoServers.into());
+                return Err(MethodError::NoServers);
             }
             let changed = self.changed.notified();
             let picture = self.picture(wanted);
@@ -337,7 +336,7 @@ async fn while_no_server_answers_views_stay_and_new_names_are_not_known() {
     assert_eq!(world.heard.load(Ordering::Relaxed), heard);
     assert_eq!(world.port("web"), Some(80));
     let error = world.want("other").await.unwrap_err();
-    assert_eq!(error, WantError::Read(NoServers.into()));
+    assert_eq!(error, WantError::Read(MethodError::NoServers));
     // Back again: heard of within seconds, and changes are seen soon of what is still in use.
     world.reader.dns().service(b"web").unwrap().mark_used();
     world.servers.down.store(false, Ordering::Relaxed);

@@ -65,19 +65,19 @@ record! {
 
 record! {
     /// Where a node is. There are no network segments, so that the name of one is always empty.
-    LocationRecord<'a> {
-        "Node" node: Text<'a>,
-        "Segment" segment: Text<'a>,
+    LocationRecord {
+        "Node" node: String,
+        "Segment" segment: String,
         "Coord" coordinate: CoordinateRecord,
     }
 }
 
 record! {
     /// A datacenter with its servers.
-    DatacenterRecord<'a> {
-        "Datacenter" datacenter: Text<'a>,
-        "AreaID" area: Text<'a>,
-        "Coordinates" servers: Vec<LocationRecord<'a>>,
+    DatacenterRecord {
+        "Datacenter" datacenter: String,
+        "AreaID" area: String,
+        "Coordinates" servers: Vec<LocationRecord>,
     }
 }
 
@@ -96,7 +96,7 @@ record! {
     /// Where nodes are, as reads answer it.
     #[cfg_attr(not(test), expect(dead_code, reason = "servers write the rows one by one"))]
     LocationsReply<'a> {
-        "Coordinates" locations: Option<Vec<LocationRecord<'a>>>,
+        "Coordinates" locations: Option<Vec<LocationRecord>>,
         flatten { meta: QueryMeta<'a> }
     }
 }
@@ -115,18 +115,18 @@ impl From<&Coordinate> for CoordinateRecord {
     }
 }
 
-impl<'a> LocationRecord<'a> {
+impl LocationRecord {
     /// Where the node of this name is.
-    pub(crate) fn new(node: &'a str, coordinate: &Coordinate) -> Self {
+    pub(crate) fn new(node: &str, coordinate: &Coordinate) -> Self {
         Self {
             coordinate: coordinate.into(),
             node: node.into(),
-            segment: Text::default(),
+            segment: String::new(),
         }
     }
 
     /// `None` for a node whose coordinate nobody has told.
-    pub(crate) fn of(entry: &'a NodeEntry) -> Option<Self> {
+    pub(crate) fn of(entry: &NodeEntry) -> Option<Self> {
         let location = entry.location.as_ref()?;
         Some(Self::new(entry.node.name.as_str(), &location.coordinate))
     }

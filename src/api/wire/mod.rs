@@ -8,6 +8,7 @@
 
 mod coordinate;
 mod draft;
+mod header;
 mod internal;
 pub(crate) mod json;
 mod model;
@@ -25,6 +26,7 @@ mod value;
 mod write;
 
 pub(crate) use self::coordinate::*;
+pub(crate) use self::header::{Header, WriteHeader, with_header};
 pub(crate) use self::internal::*;
 pub(crate) use self::node::*;
 pub(crate) use self::query::*;
@@ -36,7 +38,9 @@ pub(crate) use self::rest::ServiceRest;
 pub(crate) use self::rows::{Rows, read_answer};
 pub(crate) use self::service::*;
 pub(crate) use self::status::*;
-pub(crate) use self::value::{Decode, DecodeError, Encode, Fields, Map, Part, Raw, Text};
+pub(crate) use self::value::{
+    Decode, DecodeError, Encode, Fields, Map, Part, Raw, Text, answer_field, decode, encode,
+};
 
 #[cfg(test)]
 mod tests;

@@ -6,14 +6,11 @@ use std::sync::Arc;
 
 use super::draft::{definition, pairs};
 use super::rest::{CheckRest, ServiceRest};
-use super::{
-    HealthCheck, LocationRecord, Map, Node, NodeService, ServiceAddress, ServiceNode, Text,
-};
-use crate::catalog::Location;
+use super::{HealthCheck, Map, Node, NodeService, ServiceAddress, Text};
 use crate::catalog::fragment::{Owner, Stamps};
 use crate::types::{
-    Address, Check, CheckDefinition, CheckType, Coordinate, Index, Meta, Node as NodeModel,
-    NodeName, Service, TaggedAddress, TaggedAddresses, Weights,
+    Address, Check, CheckDefinition, CheckType, Index, Meta, Node as NodeModel, NodeName, Service,
+    TaggedAddress, TaggedAddresses, Weights,
 };
 
 impl Node<'_> {
@@ -48,42 +45,6 @@ impl NodeService<'_> {
             rest,
         };
         Some((model, stamps(self.create_index, self.modify_index)))
-    }
-}
-
-impl ServiceNode<'_> {
-    /// The node and the service on it; `None` for names that none can have. When the node was
-    /// changed is not said.
-    pub(crate) fn into_models(self) -> Option<(NodeModel, Service, Stamps)> {
-        let node = NodeModel {
-            id: self.id.parse().ok(),
-            name: self.node.parse().ok()?,
-            address: Address::from_text(&self.address),
-            tagged_addresses: addresses(self.tagged_addresses),
-            meta: Meta::from_pairs(pairs(self.node_meta)),
-        };
-        let weights = (self.service_weights.passing, self.service_weights.warning);
-        let rest = ServiceRest {
-            connect: self.service_connect,
-            kind: self.service_kind,
-            locality: self.service_locality,
-            proxy: self.service_proxy,
-            socket_path: self.service_socket_path,
-            ..ServiceRest::default()
-        };
-        let service = Service {
-            id: self.service_id.parse().ok()?,
-            name: self.service_name.parse().ok()?,
-            tags: texts(self.service_tags).into(),
-            address: Address::from_text(&self.service_address),
-            port: u16::try_from(self.service_port).unwrap_or(0),
-            meta: Meta::from_pairs(pairs(self.service_meta)),
-            weights: checked(Some(weights)),
-            enable_tag_override: self.service_enable_tag_override,
-            tagged_addresses: tagged(self.service_tagged_addresses),
-            rest: rest.keep(),
-        };
-        Some((node, service, stamps(self.create_index, self.modify_index)))
     }
 }
 
@@ -124,24 +85,6 @@ impl HealthCheck<'_> {
             owner,
             stamps: stamps(self.create_index, self.modify_index),
         })
-    }
-}
-
-impl LocationRecord<'_> {
-    /// Where a node is; `None` for a name that no node can have, or numbers that are no place.
-    pub(crate) fn into_model(self) -> Option<Location> {
-        Some(Location {
-            node: self.node.parse().ok()?,
-            coordinate: self.coordinate.into_model()?,
-        })
-    }
-}
-
-impl super::CoordinateRecord {
-    /// The coordinate; `None` for numbers that are no place.
-    pub(crate) fn into_model(self) -> Option<Coordinate> {
-        let vector = self.vector.as_slice();
-        Coordinate::new(vector, self.error, self.adjustment, self.height).ok()
     }
 }
 

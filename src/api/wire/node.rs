@@ -108,7 +108,7 @@ impl<'a> Node<'a> {
 
 impl<'a> NodeInfo<'a> {
     /// As the catalog has it.
-    pub(crate) fn new(entry: &'a NodeEntry, _: &'a Datacenter) -> Self {
+    pub(crate) fn new(entry: &'a NodeEntry) -> Self {
         let node = &*entry.node;
         let check =
             |check| HealthCheck::new(entry, check, entry.owner_of(check).map(AsRef::as_ref));

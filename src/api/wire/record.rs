@@ -1,6 +1,6 @@
 //! Defines a request or row once, for msgpack and JSON.
 
-use super::value::{DecodeError, Fields};
+use super::value::{DecodeError, Encode, Fields};
 use crate::msgpack::{Reader, Writer};
 
 /// Defines a struct with the names of its fields on the wire.
@@ -137,6 +137,11 @@ pub(crate) fn write_fields<'a>(record: &impl Fields<'a>, writer: &mut Writer<'_>
     record.give(&mut fields);
     fields.sort_unstable_by_key(|(key, _)| *key);
     writer.map(fields.len());
+    write_pairs(&fields, writer);
+}
+
+/// Writes keys and values, without the head of their map.
+pub(crate) fn write_pairs(fields: &[(&str, &dyn Encode)], writer: &mut Writer<'_>) {
     for (key, value) in fields {
         writer.text(key);
         value.write(writer);

@@ -74,7 +74,7 @@ record! {
 record! {
     /// A removal by an agent of herald, which says for which machine it speaks.
     OwnDeregisterRequest<'a> {
-        "NodeID" node_id: Text<'a>,
+        "NodeID" node_id: Text<'a> [later],
         flatten { request: DeregisterRequest<'a> }
     }
 }

@@ -1,9 +1,9 @@
-//! Results of reads, as a client agent reads them: row by row into a fragment, so that a long answer
-//! is never there twice.
+//! Reads the rows of a server's answer into a fragment of the catalog, one by one.
 
+use super::value::ANSWER_ENTRIES_MAX;
 use super::{
-    CheckServiceNode, Decode as _, DecodeError, Fields as _, HealthCheck, LocationRecord, Node,
-    NodeService, QueryMeta, ServiceNode, Text,
+    CheckServiceNode, Decode as _, DecodeError, Fields as _, HealthCheck, Node, NodeInfo,
+    NodeService, QueryMeta,
 };
 use crate::catalog::fragment::Fragment;
 use crate::msgpack::Reader;
@@ -14,18 +14,14 @@ use crate::types::NodeName;
 pub(crate) enum Rows {
     /// `Catalog.ListNodes`.
     Nodes,
-    /// `Catalog.ListServices`: names with tags.
-    Names,
-    /// `Catalog.ServiceNodes`.
-    Instances,
     /// `Catalog.NodeServices`: one node, or nil.
     NodeServices,
     /// `Health.NodeChecks`, `Health.ServiceChecks`, `Health.ChecksInState`.
     Checks,
     /// `Health.ServiceNodes`, `Internal.ServiceDump`.
     Health,
-    /// `Coordinate.ListNodes`, `Coordinate.Node`.
-    Locations,
+    /// `Internal.NodeDump`.
+    Dump,
 }
 
 impl Rows {
@@ -33,38 +29,26 @@ impl Rows {
     fn field(self) -> &'static str {
         match self {
             Self::Nodes | Self::Health => "Nodes",
-            Self::Names => "Services",
-            Self::Instances => "ServiceNodes",
+
             Self::NodeServices => "NodeServices",
             Self::Checks => "HealthChecks",
-            Self::Locations => "Coordinates",
+            Self::Dump => "Dump",
         }
     }
 
     fn read(self, reader: &mut Reader<'_>, into: &mut Fragment) -> Result<(), DecodeError> {
-        match self {
-            Self::Names => return read_names(reader, into),
-            Self::NodeServices => return read_node(reader, into),
-            _ => {}
-        }
-        for _ in 0..reader.array()? {
-            self.read_row(reader, into)?;
-        }
-        Ok(())
-    }
-
-    fn read_row(self, reader: &mut Reader<'_>, into: &mut Fragment) -> Result<(), DecodeError> {
-        match self {
+        let count = if self == Self::NodeServices {
+            1
+        } else {
+            reader.array()?
+        };
+        (0..count).try_for_each(|_| match self {
             Self::Nodes => put_node(Node::read(reader)?, into).map(drop),
-            Self::Instances => put_instance(ServiceNode::read(reader)?, into),
+            Self::NodeServices => read_node(reader, into),
             Self::Checks => put_check(HealthCheck::read(reader)?, into),
             Self::Health => put_health(CheckServiceNode::read(reader)?, into),
-            Self::Locations => match LocationRecord::read(reader)?.into_model() {
-                Some(location) => Ok(into.put_location(location)?),
-                None => Ok(()),
-            },
-            Self::Names | Self::NodeServices => Ok(reader.skip()?),
-        }
+            Self::Dump => put_dump(NodeInfo::read(reader)?, into),
+        })
     }
 }
 
@@ -78,7 +62,7 @@ pub(crate) fn read_answer<'a>(
     rows: Rows,
     into: &mut Fragment,
 ) -> Result<QueryMeta<'a>, DecodeError> {
-    let mut reader = Reader::new(octets);
+    let mut reader = Reader::new(octets).with_allowance(ANSWER_ENTRIES_MAX);
     let mut meta = QueryMeta::default();
     for _ in 0..reader.map()? {
         let key = reader.octets()?;
@@ -90,18 +74,6 @@ pub(crate) fn read_answer<'a>(
         }
     }
     Ok(meta)
-}
-
-fn read_names(reader: &mut Reader<'_>, into: &mut Fragment) -> Result<(), DecodeError> {
-    for _ in 0..reader.map()? {
-        let name = Text::read(reader)?;
-        let tags = Vec::<Text<'_>>::read(reader)?;
-        if let Ok(name) = name.parse() {
-            let tags = tags.iter().map(|tag| (&**tag).into());
-            into.put_name(name, tags.collect())?;
-        }
-    }
-    Ok(())
 }
 
 /// A node and its services by id. The services may come first.
@@ -149,15 +121,6 @@ fn put_service(
     Ok(())
 }
 
-fn put_instance(row: ServiceNode<'_>, into: &mut Fragment) -> Result<(), DecodeError> {
-    if let Some((node, service, stamps)) = row.into_models() {
-        let name = node.name.clone();
-        into.put_node(node, crate::catalog::fragment::Stamps::default())?;
-        into.put_instance(&name, service, stamps)?;
-    }
-    Ok(())
-}
-
 fn put_check(row: HealthCheck<'_>, into: &mut Fragment) -> Result<(), DecodeError> {
     if let Some(row) = row.into_model() {
         into.put_check(&row.node, row.check, row.owner, row.stamps)?;
@@ -180,4 +143,23 @@ fn put_health(row: CheckServiceNode<'_>, into: &mut Fragment) -> Result<(), Deco
         put_check(check, into)?;
     }
     Ok(())
+}
+
+fn put_dump(row: NodeInfo<'_>, into: &mut Fragment) -> Result<(), DecodeError> {
+    let node = Node {
+        id: row.id,
+        node: row.node,
+        address: row.address,
+        tagged_addresses: row.tagged_addresses,
+        meta: row.meta,
+        ..Node::default()
+    };
+    let Some(node) = put_node(node, into)? else {
+        return Ok(());
+    };
+    for service in row.services.into_iter().flatten() {
+        put_service(&node, service, into)?;
+    }
+    let mut checks = row.checks.into_iter().flatten();
+    checks.try_for_each(|check| put_check(check, into))
 }

@@ -5,8 +5,8 @@ use super::{QueryMeta, Text, record};
 record! {
     /// How far a server's log is.
     #[expect(clippy::struct_field_names, reason = "fields are named as on the wire")]
-    RaftStats<'a> {
-        "LastContact" last_contact: Text<'a>,
+    RaftStats {
+        "LastContact" last_contact: String,
         "LastIndex" last_index: u64,
         "LastTerm" last_term: u64,
     }

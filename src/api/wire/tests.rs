@@ -57,13 +57,13 @@ macro_rules! settle_all {
 fn settle_each(octets: &[u8]) {
     settle_all!(octets:
         CheckServiceNode<'_>, CheckServiceNodesReply<'_>, CoordinateRecord, CoordinateUpdate<'_>,
-        DatacenterRecord<'_>, DatacenterRequest<'_>, DeregisterRequest<'_>, EventFireRequest<'_>,
+        DatacenterRecord, DatacenterRequest<'_>, DeregisterRequest<'_>, EventFireRequest<'_>,
         HealthCheck<'_>, HealthCheckDefinition<'_>, HealthChecksReply<'_>, KeyringReply<'_>,
-        KeyringRequest<'_>, KeyringResponse<'_>, LocationRecord<'_>, LocationsReply<'_>,
+        KeyringRequest<'_>, KeyringResponse<'_>, LocationRecord, LocationsReply<'_>,
         Named<'_>, Node<'_>, NodeDumpReply<'_>, NodeInfo<'_>, NodeRequest<'_>, NodeService<'_>,
         NodeServiceList<'_>, NodeServiceListReply<'_>, NodeServices<'_>, NodeServicesReply<'_>,
         NodesReply<'_>, Proxy<'_>, QueryMeta<'_>, QueryOptions<'_>, QuerySource<'_>,
-        RaftStats<'_>, RegisterRequest<'_>, ServiceAddress<'_>, ServiceConnect<'_>,
+        RaftStats, RegisterRequest<'_>, ServiceAddress<'_>, ServiceConnect<'_>,
         ServiceDumpRequest<'_>, ServiceNode<'_>, ServiceNodesReply<'_>, ServiceRequest<'_>,
         ServicesReply<'_>, SnapshotReply<'_>, SnapshotRequest<'_>, StateRequest<'_>, Weights,
     );

@@ -8,6 +8,8 @@ use crate::msgpack::{ReadError, Reader, Writer};
 /// Entries of a list or map at most: some records are a hundred times as large in memory as their
 /// shortest form on the wire.
 const ENTRIES_MAX: usize = 4_096;
+/// Entries of all longer lists and maps within the rows of a server's answer.
+pub(super) const ANSWER_ENTRIES_MAX: usize = 400_000;
 
 /// Text that may be anything that Go calls a string: octets that are no UTF-8 are replaced.
 pub(crate) type Text<'a> = Cow<'a, str>;
@@ -53,12 +55,36 @@ impl<E: Into<Mistake>> From<E> for DecodeError {
     }
 }
 
-/// The number of entries of a list or map, if it is not too large.
-fn bounded(count: usize) -> Result<usize, Mistake> {
-    if count > ENTRIES_MAX {
+/// Passes the length of a list or map, unless it is too large.
+fn bounded(count: usize, reader: &mut Reader<'_>) -> Result<usize, Mistake> {
+    if count > ENTRIES_MAX && !reader.spend(count) {
         return Err(Mistake::Entries { count });
     }
     Ok(count)
+}
+
+/// Encodes one value.
+pub(crate) fn encode(value: &impl Encode) -> Vec<u8> {
+    let mut out = Vec::new();
+    value.write(&mut Writer::old(&mut out));
+    out
+}
+
+/// Decodes one value.
+pub(crate) fn decode<'a, T: Decode<'a>>(octets: &'a [u8]) -> Result<T, DecodeError> {
+    T::read(&mut Reader::new(octets))
+}
+
+/// Finds a field in a server's answer, whose lists may be long. A missing field reads as nil.
+pub(crate) fn answer_field<'a>(answer: &'a [u8], field: &str) -> Result<Reader<'a>, DecodeError> {
+    let mut reader = Reader::new(answer).with_allowance(ANSWER_ENTRIES_MAX);
+    for _ in 0..reader.map()? {
+        if reader.octets()? == field.as_bytes() {
+            return Ok(reader);
+        }
+        reader.skip()?;
+    }
+    Ok(Reader::new(&[0xc0]))
 }
 
 impl DecodeError {
@@ -104,6 +130,19 @@ impl<'a> Decode<'a> for Text<'a> {
 impl Encode for Text<'_> {
     fn write(&self, writer: &mut Writer<'_>) {
         writer.text(self);
+    }
+}
+
+/// The result of a method that has none: an empty map.
+impl Decode<'_> for () {
+    fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        Ok(reader.skip()?)
+    }
+}
+
+impl Encode for () {
+    fn write(&self, writer: &mut Writer<'_>) {
+        writer.map(0);
     }
 }
 
@@ -216,7 +255,7 @@ impl<T: Encode> Encode for Box<T> {
 
 impl<'a, T: Decode<'a>> Decode<'a> for Vec<T> {
     fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
-        (0..bounded(reader.array()?)?)
+        (0..bounded(reader.array()?, reader)?)
             .map(|_| T::read(reader))
             .collect()
     }
@@ -233,8 +272,8 @@ impl<T: Encode> Encode for Vec<T> {
 
 impl<'a, T: Decode<'a>> Decode<'a> for Map<'a, T> {
     fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
-        let pairs =
-            (0..bounded(reader.map()?)?).map(|_| Ok((Text::read(reader)?, T::read(reader)?)));
+        let pairs = (0..bounded(reader.map()?, reader)?)
+            .map(|_| Ok((Text::read(reader)?, T::read(reader)?)));
         pairs.collect::<Result<_, _>>().map(Self)
     }
 }

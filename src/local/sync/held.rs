@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::pace;
-use crate::api::WriteError;
+use crate::api::MethodError;
 use crate::catalog::Operation;
 use crate::clock;
 use crate::local::SyncConfig;
@@ -16,7 +16,7 @@ use crate::local::pending::Pending;
 pub(super) struct Held {
     entries: Pending,
     /// Why the first of them was refused.
-    first: Option<WriteError>,
+    first: Option<MethodError>,
     is_told: bool,
     retry_at: Option<Instant>,
     /// The next pause before they are tried again.
@@ -27,7 +27,7 @@ pub(super) struct Held {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum News {
     /// The catalog has no room for so many entries of this node, the first one for this reason.
-    Full(usize, WriteError),
+    Full(usize, MethodError),
     /// It has taken all of them.
     Taken,
 }
@@ -45,7 +45,7 @@ impl Held {
     }
 
     /// Holds what `operation` was to register, which was refused because of `full`.
-    pub(super) fn hold(&mut self, operation: &Operation, full: WriteError) {
+    pub(super) fn hold(&mut self, operation: &Operation, full: MethodError) {
         let Operation::Register(registration) = operation else {
             return;
         };

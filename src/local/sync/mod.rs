@@ -18,8 +18,8 @@ use std::time::Duration;
 use prometheus_client::metrics::counter::Counter;
 use tokio::time::Instant;
 
-use crate::api::{Api, ReadError, WriteError};
-use crate::catalog::{Operation, WatchKey};
+use crate::api::{Api, Excerpt, MethodError};
+use crate::catalog::Operation;
 use crate::clock;
 use crate::metrics::Metrics;
 use crate::types::{Consistency, RequestContext};
@@ -67,11 +67,11 @@ impl Counts {
 
 /// What the log says of failures: not the same thing again and again.
 #[derive(Debug, Default)]
-struct Told(Option<RoundError>);
+struct Told(Option<MethodError>);
 
 impl Told {
     /// A round has failed. Whether that is to be told: it is the first time, or for another reason.
-    fn failure(&mut self, error: &RoundError) -> bool {
+    fn failure(&mut self, error: &MethodError) -> bool {
         let before = self.0.replace(error.clone());
         before.as_ref() != Some(error)
     }
@@ -79,25 +79,6 @@ impl Told {
     /// A round has succeeded. Whether that is to be told: those before have not.
     fn success(&mut self) -> bool {
         self.0.take().is_some()
-    }
-}
-
-/// Why a round failed; what it was to tell is still pending.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-enum RoundError {
-    #[error(transparent)]
-    Read(#[from] ReadError),
-    #[error(transparent)]
-    Write(#[from] WriteError),
-}
-
-impl RoundError {
-    /// Whether this agent knows no server to tell.
-    fn is_alone(&self) -> bool {
-        matches!(
-            self,
-            Self::Read(ReadError::NoServers(_)) | Self::Write(WriteError::NoServers(_))
-        )
     }
 }
 
@@ -134,7 +115,7 @@ impl Sync {
                 Err(error) => {
                     self.counts.failures.inc();
                     let young = clock::now().saturating_duration_since(begin) < JOINS;
-                    if !(young && error.is_alone()) && told.failure(&error) {
+                    if !(young && error == MethodError::NoServers) && told.failure(&error) {
                         tracing::warn!("telling the catalog failed, will retry: {error}");
                     }
                     self.pause(pause).await;
@@ -156,7 +137,7 @@ impl Sync {
     }
 
     /// Compares if it is time to, and tells what is pending. Whether it compared.
-    async fn round(&self, compare_at: Instant, held: &mut Held) -> Result<bool, RoundError> {
+    async fn round(&self, compare_at: Instant, held: &mut Held) -> Result<bool, MethodError> {
         let compare = compare_at <= clock::now() || self.shared.core().pending().compare;
         let (work, state, generation) = self.gather(compare).await?;
         match self.tell(&work, &state, held).await {
@@ -173,32 +154,31 @@ impl Sync {
                 let mut core = self.shared.core();
                 core.pending().merge(work);
                 self.shared.publish(&mut core);
-                Err(error.into())
+                Err(error)
             }
         }
     }
 
     /// What is to be told, the state to tell it from, and the generation that is complete then.
-    async fn gather(&self, compare: bool) -> Result<(Pending, LocalState, u64), ReadError> {
+    async fn gather(&self, compare: bool) -> Result<(Pending, LocalState, u64), MethodError> {
         let node = self.shared.node.load_full();
         let catalog = if compare {
             let context = RequestContext {
                 consistency: Consistency::Stale,
                 ..RequestContext::default()
             };
-            // Both: what a client agent reads is no more than what it asked for.
-            let keys = [
-                WatchKey::NodeServices(node.name.clone()),
-                WatchKey::NodeChecks(node.name.clone()),
-            ];
-            Some(self.api.read_several(&context, &keys).await?)
+            Some(
+                self.api
+                    .excerpt(&context, Excerpt::Node(&node.name))
+                    .await?,
+            )
         } else {
             None
         };
         let mut core = self.shared.core();
         let mut work = core.pending().take();
         if let Some(catalog) = catalog {
-            let entry = catalog.state.node(&node.name);
+            let entry = catalog.node(&node.name);
             let found = compare::differences(&mut core, &node, entry.map(AsRef::as_ref));
             work.merge_unbounded(found);
             work.compare = false;
@@ -215,7 +195,7 @@ impl Sync {
         work: &Pending,
         state: &LocalState,
         held: &mut Held,
-    ) -> Result<bool, WriteError> {
+    ) -> Result<bool, MethodError> {
         let operations = plan::operations(&self.shared.node.load(), state, work);
         let context = RequestContext::default();
         let mut refused = false;
@@ -232,7 +212,7 @@ impl Sync {
                 self.counts.refusals.inc();
                 if refusal.is_full() {
                     held.hold(operation, refusal);
-                } else if is_denied(&refusal) {
+                } else if refusal.is_denied() {
                     denied = Some(refusal);
                 } else {
                     tracing::error!("the catalog refused an entry of this node: {refusal}");
@@ -255,15 +235,15 @@ impl Sync {
         &self,
         context: &RequestContext,
         operations: &[Operation],
-    ) -> Result<Option<WriteError>, WriteError> {
+    ) -> Result<Option<MethodError>, MethodError> {
         self.counts.commands.inc();
         let node = self.shared.node.load();
         let own = node.id.map(|id| Operation::Own(node.name.clone(), id));
         let operations = own.into_iter().chain(operations.iter().cloned());
-        match self.api.write(context, operations.collect()).await {
+        match self.api.apply(context, operations.collect()).await {
             Ok(_) => Ok(None),
             Err(error) if error.is_name_taken() => Err(error),
-            Err(error) if is_refusal(&error) => Ok(Some(error)),
+            Err(error) if error.is_refusal() => Ok(Some(error)),
             Err(error) => Err(error),
         }
     }
@@ -278,19 +258,6 @@ fn tell_of(news: Option<News>) {
         Some(News::Taken) => tracing::info!("the catalog has room again for this node's entries"),
         None => {}
     }
-}
-
-/// Whether the same write would fail again, wherever it is sent. The one place that decides it.
-fn is_refusal(error: &WriteError) -> bool {
-    error.is_refusal() || is_denied(error)
-}
-
-/// Whether a server says that this agent may not write this. Servers of other kinds say it in texts.
-fn is_denied(error: &WriteError) -> bool {
-    let text = error.to_string();
-    ["Permission denied", "ACL not found"]
-        .iter()
-        .any(|words| text.contains(words))
 }
 
 #[cfg(test)]

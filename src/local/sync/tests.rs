@@ -41,7 +41,7 @@ async fn start(interval: Duration, before: Vec<Operation>) -> Agent {
         wait_max: NEVER,
     };
     let api = Api::new(api, reader.clone(), proposer.clone());
-    api.write(&RequestContext::default(), before).await.unwrap();
+    api.apply(&RequestContext::default(), before).await.unwrap();
     let node = node("n1");
     let member = leader::Config {
         node: node.clone(),
@@ -115,9 +115,9 @@ impl Agent {
             .unwrap();
     }
 
-    async fn write(&self, operation: Operation) {
+    async fn apply(&self, operation: Operation) {
         let context = RequestContext::default();
-        self.api.write(&context, vec![operation]).await.unwrap();
+        self.api.apply(&context, vec![operation]).await.unwrap();
     }
 
     async fn report(&self, id: &str, status: Status, output: &str) {
@@ -245,7 +245,7 @@ async fn entries_that_the_catalog_lost_come_back() {
     let agent = start(SOON, Vec::new()).await;
     agent.register("web", &[ttl("", 60)]).await;
     let lost = Deregistration::Node(agent.node.name.clone());
-    agent.write(Operation::Deregister(lost)).await;
+    agent.apply(Operation::Deregister(lost)).await;
     eventually(|| agent.check("service:web").is_some() && agent.check("serfHealth").is_some())
         .await;
     let state = agent.reader.state();
@@ -262,7 +262,7 @@ async fn entries_that_others_changed_are_put_right() {
     let mut node = agent.node.clone();
     node.meta = Meta::default();
     agent
-        .write(Operation::Register(Box::new(Registration {
+        .apply(Operation::Register(Box::new(Registration {
             node,
             skip_node_update: false,
             service: Some(changed),
@@ -283,7 +283,7 @@ async fn a_check_whose_service_the_catalog_lost_brings_it_back() {
     agent.register("web", &[ttl("", 60)]).await;
     let id = "web".parse().unwrap();
     let lost = Deregistration::Service(agent.node.name.clone(), id);
-    agent.write(Operation::Deregister(lost)).await;
+    agent.apply(Operation::Deregister(lost)).await;
     agent.report("service:web", Status::Warning, "").await;
     eventually(|| {
         let check = agent.check("service:web");
@@ -300,7 +300,7 @@ async fn another_output_alone_does_not_reach_the_catalog_by_comparison() {
     agent.report("service:web", Status::Passing, "one").await;
     agent.report("service:web", Status::Passing, "two").await;
     // A comparison has come by when it has removed this.
-    agent.write(registration("n1", "stray")).await;
+    agent.apply(registration("n1", "stray")).await;
     eventually(|| agent.instance("stray").is_none()).await;
     let check = &agent.check("service:web").unwrap().check;
     assert_eq!(&*check.output, "one");
@@ -325,7 +325,7 @@ async fn tags_that_others_may_change_are_taken_on() {
         .unwrap();
     open.tags = ["blue".into()].into();
     agent
-        .write(Operation::Register(Box::new(Registration {
+        .apply(Operation::Register(Box::new(Registration {
             node: agent.node.clone(),
             skip_node_update: true,
             service: Some(open),
@@ -375,7 +375,7 @@ async fn a_full_catalog_is_told_of_once_and_tried_at_growing_intervals() {
     let config = SyncConfig::default();
     let mut held = Held::new(&config);
     assert_eq!(held.settle(&config), None);
-    let full = || WriteError::Remote(crate::api::RemoteError::Refused("full".into()));
+    let full = || MethodError::Remote(crate::api::RemoteError::Refused("full".into()));
     let mut pauses = Vec::new();
     for round in 0..10 {
         held.hold(&registration("n1", "a"), full());
@@ -514,21 +514,21 @@ async fn a_server_that_joins_is_told_at_once_what_failed_for_want_of_one() {
 
 #[test]
 fn only_what_would_be_refused_again_is_a_refusal() {
-    let missing = catalog::Refusal::MissingService { node: "n1".into() };
-    assert!(is_refusal(&WriteError::Refused(missing.clone())));
-    assert!(!is_denied(&WriteError::Refused(missing)));
-    assert!(!is_refusal(&WriteError::NoPathToDatacenter));
-    let denied = catalog::Refusal::MissingService {
+    // A name that looks like a denial is none.
+    let missing = MethodError::Refused(catalog::Refusal::MissingService {
         node: "Permission denied".into(),
-    };
-    assert!(is_denied(&WriteError::Refused(denied)));
+    });
+    assert!(missing.is_refusal() && !missing.is_denied());
+    assert!(!MethodError::NoPathToDatacenter.is_refusal());
+    let denied = MethodError::Remote(crate::api::RemoteError::Denied("Permission denied".into()));
+    assert!(denied.is_refusal() && denied.is_denied());
 }
 
 #[test]
 fn the_same_failure_is_told_once() {
     let mut told = Told::default();
-    let no_servers = || RoundError::from(ReadError::NoServers(crate::api::NoServers));
-    let no_path = RoundError::from(WriteError::NoPathToDatacenter);
+    let no_servers = || MethodError::NoServers;
+    let no_path = MethodError::NoPathToDatacenter;
     assert!(!told.success());
     assert!(told.failure(&no_servers()));
     assert!(!told.failure(&no_servers()));

@@ -1,5 +1,6 @@
 //! Recorded answers as states, hostile ones, and what the texts of servers mean.
 
+mod rows;
 mod waits;
 
 use std::path::Path;
@@ -9,26 +10,24 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use serde_json::Value;
 
-use super::plan::steps;
 use super::*;
-use crate::api::WriteError;
+use crate::api::RemoteError;
+use crate::api::error::HOP;
 use crate::api::wire::{Rows, read_answer};
+use crate::catalog::State;
 use crate::catalog::fragment::Fragment;
-use crate::catalog::{State, WatchKey};
-use crate::msgpack::Reader;
+use crate::msgpack::{Reader, Writer};
 
 /// The method whose answers have rows of a kind, and the field that they stand in.
-const KINDS: [(&str, Rows, &str); 10] = [
+const KINDS: [(&str, Rows, &str); 8] = [
     ("Catalog.ListNodes", Rows::Nodes, "Nodes"),
-    ("Catalog.ListServices", Rows::Names, "Services"),
-    ("Catalog.ServiceNodes", Rows::Instances, "ServiceNodes"),
     ("Catalog.NodeServices", Rows::NodeServices, "NodeServices"),
     ("Health.NodeChecks", Rows::Checks, "HealthChecks"),
     ("Health.ServiceChecks", Rows::Checks, "HealthChecks"),
     ("Health.ChecksInState", Rows::Checks, "HealthChecks"),
     ("Health.ServiceNodes", Rows::Health, "Nodes"),
     ("Internal.ServiceDump", Rows::Health, "Nodes"),
-    ("Coordinate.ListNodes", Rows::Locations, "Coordinates"),
+    ("Internal.NodeDump", Rows::Dump, "Dump"),
 ];
 
 /// Recorded calls that have a result: method, answer, and what is in it. Read once.
@@ -94,16 +93,6 @@ fn every_recorded_answer_becomes_a_state_with_all_of_its_rows() {
             assert_row(&state, *rows, row);
             seen.insert(method.clone());
         }
-        for (name, tags) in decoded[field].as_object().into_iter().flatten() {
-            if *rows == Rows::Names {
-                let entry = state.service(&name.parse().unwrap()).unwrap();
-                let mut expected: Vec<_> = tags.as_array().cloned().unwrap_or_default();
-                expected.sort_by_key(ToString::to_string);
-                let found: Vec<_> = entry.tags().iter().map(|tag| Value::from(&**tag)).collect();
-                assert_eq!(found, expected, "{name}");
-                seen.insert(method.clone());
-            }
-        }
         if *rows == Rows::NodeServices && decoded[field].is_object() {
             let node = text(&decoded[field]["Node"], "Node");
             let entry = state.node(&node.parse().unwrap()).unwrap();
@@ -126,15 +115,6 @@ fn every_recorded_answer_becomes_a_state_with_all_of_its_rows() {
 fn assert_row(state: &State, rows: Rows, row: &Value) {
     match rows {
         Rows::Nodes => assert_node(state, row),
-        Rows::Instances => {
-            let entry = state.node(&text(row, "Node").parse().unwrap()).unwrap();
-            let id = text(row, "ServiceID").parse().unwrap();
-            let instance = entry.instance(&id).unwrap();
-            assert_eq!(instance.service.name.as_str(), text(row, "ServiceName"));
-            assert_eq!(u64::from(instance.service.port), row["ServicePort"]);
-            assert_eq!(instance.modify_index.0, row["ModifyIndex"]);
-            assert_eq!(entry.node.address.to_string(), text(row, "Address"));
-        }
         Rows::Checks => assert_check(state, row),
         Rows::Health => {
             assert_node(state, &row["Node"]);
@@ -143,25 +123,16 @@ fn assert_row(state: &State, rows: Rows, row: &Value) {
                 assert_check(state, check);
             }
         }
-        Rows::Locations => {
-            let entry = state.node(&text(row, "Node").parse().unwrap()).unwrap();
-            let found = entry.location.as_ref().unwrap().coordinate;
-            let told = numbers(&row["Coord"]["Vec"]);
-            assert_eq!(told.len(), found.vector.len());
-            // JSON may lose the last digit of a number.
-            let mut pairs = told.iter().zip(&found.vector);
-            assert!(
-                pairs.all(|(told, found)| (told - found).abs() < 1e-12),
-                "{row}"
-            );
+        Rows::Dump => {
+            for service in row["Services"].as_array().into_iter().flatten() {
+                assert_service(state, text(row, "Node"), service);
+            }
+            for check in row["Checks"].as_array().into_iter().flatten() {
+                assert_check(state, check);
+            }
         }
-        Rows::Names | Rows::NodeServices => unreachable!("these are no lists"),
+        Rows::NodeServices => unreachable!("these are no lists"),
     }
-}
-
-fn numbers(list: &Value) -> Vec<f64> {
-    let list = list.as_array().unwrap().iter();
-    list.map(|number| number.as_f64().unwrap()).collect()
 }
 
 fn assert_node(state: &State, row: &Value) {
@@ -217,7 +188,7 @@ fn nodes(count: usize) -> Vec<u8> {
 fn an_answer_of_more_rows_than_are_kept_is_an_error() {
     let mut fragment = Fragment::default();
     let error = read_answer(&nodes(400_001), Rows::Nodes, &mut fragment).unwrap_err();
-    let error = ReadError::from(error).to_string();
+    let error = MethodError::from(error).to_string();
     assert!(
         error.ends_with("answer has more than 400000 entries"),
         "{error}"
@@ -278,32 +249,14 @@ proptest! {
 }
 
 #[test]
-fn names_alone_are_asked_for_alone() {
-    let methods = |keys: &[WatchKey]| -> Vec<_> {
-        let steps = steps(keys).into_iter();
-        steps
-            .map(|step| (step.method, step.rows, step.counts))
-            .collect()
-    };
-    let names = ("Catalog.ListServices", Rows::Names, true);
-    assert_eq!(methods(&[WatchKey::Services]), [names]);
-    let both = [
-        ("Catalog.ListServices", Rows::Names, true),
-        ("Catalog.ListNodes", Rows::Nodes, true),
-        ("Internal.ServiceDump", Rows::Health, false),
-    ];
-    assert_eq!(methods(&[WatchKey::Services, WatchKey::Nodes]), both);
-}
-
-#[test]
 fn what_servers_say_keeps_its_meaning() {
-    let remote = |error| ReadError::Remote(error);
+    let (remote, told) = (MethodError::Remote, MethodError::from_server);
     let hop = |text: &str| format!("{HOP}{text}");
     for text in [
         "No path to datacenter",
         "rpc error making call: No path to datacenter",
     ] {
-        assert_eq!(told(text), ReadError::NoPathToDatacenter);
+        assert_eq!(told(text), MethodError::NoPathToDatacenter);
     }
     for text in ["Permission denied", "rpc error making call: ACL not found"] {
         assert_eq!(told(text), remote(RemoteError::Denied(hop(text))));
@@ -313,7 +266,7 @@ fn what_servers_say_keeps_its_meaning() {
         "rpc error making call: failed inserting check: x",
     ] {
         assert_eq!(told(text), remote(RemoteError::Refused(hop(text))));
-        assert!(WriteError::from(told(text)).is_refusal());
+        assert!(told(text).is_refusal());
     }
     let text = "No cluster leader";
     assert_eq!(told(text), remote(RemoteError::Unavailable(hop(text))));

@@ -6,7 +6,9 @@ use std::pin::pin;
 use tokio::sync::watch;
 
 use super::*;
-use crate::api::wire::{CheckServiceNodesReply, Decode as _, QueryMeta, ServiceRequest};
+use crate::api::wire::{
+    CheckServiceNodesReply, Decode as _, QueryMeta, ServiceRequest, decode, encode,
+};
 use crate::rpc::{self, Answered, Call, Handlers, Listener, Pending, Service};
 
 const WAIT: Duration = Duration::from_secs(60);
@@ -26,7 +28,7 @@ impl Service for Noting {
             if !self.answers {
                 return std::future::pending().await;
             }
-            Ok(encoded(&CheckServiceNodesReply {
+            Ok(encode(&CheckServiceNodesReply {
                 meta: QueryMeta {
                     index: 9,
                     ..QueryMeta::default()
@@ -98,8 +100,8 @@ async fn the_next_server_is_asked_to_wait_for_what_is_left() {
         wait: Some(WAIT),
         ..RequestContext::default()
     };
-    let keys = [WatchKey::ServiceHealth("web".parse().unwrap())];
-    let mut reading = pin!(remote.read(&context, &keys));
+    let request = encode(&ServiceRequest::default());
+    let mut reading = pin!(remote.read(&context, "Health.ServiceNodes", &request));
     let mut waits = first.waits.clone();
     tokio::select! {
         answer = &mut reading => panic!("nobody has answered {answer:?}"),
@@ -110,7 +112,8 @@ async fn the_next_server_is_asked_to_wait_for_what_is_left() {
     tokio::time::resume();
     servers.set(&[first.address, second.address], &[]);
     assert!(first.tasks.stop(WAIT).await);
-    assert_eq!(reading.await.unwrap().index, Index(9));
+    let answer = reading.await.unwrap();
+    assert_eq!(decode::<QueryMeta<'_>>(&answer).unwrap().index, 9);
     let asked = |served: &Served| served.waits.borrow()[0];
     let passed = Duration::from_nanos((asked(&first) - asked(&second)).unsigned_abs());
     assert!(
@@ -119,12 +122,14 @@ async fn the_next_server_is_asked_to_wait_for_what_is_left() {
     );
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_wait_that_is_over_asks_for_an_answer_at_once() {
-    let context = RequestContext::default();
-    let left = Wait::begin(Index(5), WAIT);
-    tokio::time::advance(WAIT).await;
-    let options = left.options(&context);
+#[test]
+fn a_wait_that_is_over_asks_for_an_answer_at_once() {
+    let context = RequestContext {
+        index: Some(Index(5)),
+        ..RequestContext::default()
+    };
+    let datacenter = "dc1".parse().unwrap();
+    let options = Header::new(&context, &datacenter, Duration::ZERO);
     // No time at all would be minutes for a server if there were an index to wait for.
     assert_eq!((options.min_query_index, options.max_query_time), (0, 0));
 }

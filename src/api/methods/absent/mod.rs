@@ -18,31 +18,24 @@
 //!
 //! No answer waits for anything.
 
-use super::{Methods, encode};
-use crate::api::wire::{Decode, SnapshotReply, SnapshotRequest, Text};
+use crate::api::MethodError;
+use crate::api::rpc::{Method, Methods};
+use crate::api::wire::{Decode, SnapshotReply, SnapshotRequest, Text, encode};
 use crate::msgpack::Reader;
 use crate::rpc::{Answered, Fault};
 
 /// Characters of a method's name that an error shows.
 const SHOWN_MAX: usize = 128;
 
-/// Groups of which herald has some methods.
-const GROUPS: [&str; 7] = [
-    "Status",
-    "Catalog",
-    "Health",
-    "Coordinate",
-    "Internal",
-    "ConnectCA",
-    "PreparedQuery",
-];
+/// Groups without a method in the list that answer as features which are off.
+const GROUPS_OFF: [&str; 2] = ["ConnectCA", "PreparedQuery"];
 
 /// The answer to a method that is not in the table.
-pub(super) fn answer(method: &str) -> Answered {
-    Err(fault(method))
+pub(super) fn answer(method: &str, list: &[Method]) -> Answered {
+    Err(fault(method, list))
 }
 
-fn fault(method: &str) -> Fault {
+fn fault(method: &str, list: &[Method]) -> Fault {
     let Some((group, name)) = method.rsplit_once('.') else {
         let text = format!("rpc: service/method request ill-formed: {}", shown(method));
         return Fault::Call(text);
@@ -56,7 +49,8 @@ fn fault(method: &str) -> Fault {
         ) => "Connect must be enabled in order to use this endpoint",
         ("PreparedQuery", "Execute" | "ExecuteRemote" | "Explain" | "Get") => "Query not found",
         (group, _) => {
-            let known = GROUPS.contains(&group);
+            let mut groups = list.iter().filter_map(|(name, _)| name.split('.').next());
+            let known = GROUPS_OFF.contains(&group) || groups.any(|it| it == group);
             let missing = if known { "method" } else { "service" };
             let text = format!("rpc: can't find {missing} {}", shown(method));
             return Fault::Call(text);
@@ -97,7 +91,7 @@ pub(super) fn snapshot(methods: &Methods, request: &[u8]) -> Vec<u8> {
 
 fn refusal(methods: &Methods, request: &SnapshotRequest<'_>) -> String {
     if request.datacenter != methods.api.datacenter().as_str() {
-        return "No path to datacenter".to_owned();
+        return MethodError::NoPathToDatacenter.to_string();
     }
     match request.operation {
         SAVE | RESTORE => "snapshots are not available on this server".to_owned(),

@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::api::methods::METHODS;
 use crate::api::methods::fixture::{Fixture, read, recorded, recorded_snapshots, written};
 
 #[tokio::test]
@@ -52,7 +53,11 @@ fn methods_that_cannot_be_found_end_their_stream() {
             "rpc: can't find service AutoEncrypt.Sign",
         ),
     ] {
-        assert_eq!(fault(method), Fault::Call(text.to_owned()), "{method}");
+        assert_eq!(
+            fault(method, METHODS),
+            Fault::Call(text.to_owned()),
+            "{method}"
+        );
     }
 }
 
@@ -70,14 +75,18 @@ fn features_that_are_off_say_so_and_the_stream_goes_on() {
         ("PreparedQuery.Explain", "Query not found"),
         ("PreparedQuery.Get", "Query not found"),
     ] {
-        assert_eq!(fault(method), Fault::Answer(text.to_owned()), "{method}");
+        assert_eq!(
+            fault(method, METHODS),
+            Fault::Answer(text.to_owned()),
+            "{method}"
+        );
     }
 }
 
 #[test]
 fn long_names_are_cut_and_control_characters_shown() {
     let name = format!("a\n\u{7}.{}", "é".repeat(10_000));
-    let text = fault(&name).to_string();
+    let text = fault(&name, METHODS).to_string();
     let shown = "é".repeat(SHOWN_MAX - 4);
     let expected = format!("rpc: can't find service a\\n\\u{{7}}.{shown}");
     assert_eq!(text, expected);
@@ -86,7 +95,7 @@ fn long_names_are_cut_and_control_characters_shown() {
 proptest! {
     #[test]
     fn any_name_has_a_short_answer_without_control_characters(name in "\\PC{0,40}\\.?.{0,400}") {
-        let text = fault(&name).to_string();
+        let text = fault(&name, METHODS).to_string();
         prop_assert!(!text.contains(char::is_control), "{text:?}");
         prop_assert!(text.chars().count() <= 64 + SHOWN_MAX * 8);
     }

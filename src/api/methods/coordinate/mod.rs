@@ -1,94 +1,152 @@
 //! `Coordinate`: where nodes are in the network.
 
-use super::{EMPTY, Methods, decode, encode, refused};
+mod draft;
+
+use std::collections::BTreeMap;
+
+pub(crate) use self::draft::{CoordinateDraft, LocationDraft, LocationError};
+use crate::api::method::{Lookup, Read, Row, Write};
+use crate::api::server::Server;
 use crate::api::wire::{
-    CoordinateUpdate, DatacenterRecord, DatacenterRequest, Encode, LocationRecord, NodeRequest,
-    QueryOptions, Text,
+    CoordinateUpdate, DatacenterRecord, DatacenterRequest, LocationRecord, NodeRequest,
+    QueryOptions, encode,
 };
-use crate::api::{CoordinateDraft, LocationDraft};
-use crate::catalog::{NodeEntry, WatchKey};
-use crate::msgpack::Writer;
-use crate::rpc::{Answered, Call, Fault};
-use crate::types::NodeName;
+use crate::api::{Grants, MethodError, Resource, Right};
+use crate::catalog::{Location, State, WatchKey};
+use crate::gossip::pool::Pool;
+use crate::types::{Coordinate, Datacenter, Member, MemberStatus, NodeName, RequestContext};
 
-/// `Coordinate.ListNodes`: all nodes whose coordinates are known, by name; blocks.
-pub(super) async fn list_nodes(methods: &Methods, call: Call<'_>) -> Answered {
-    let request: DatacenterRequest<'_> = decode(call)?;
-    without_filter(&request.options)?;
-    let (datacenter, options) = (&request.datacenter, &request.options);
-    let context = methods.context(datacenter, options, call)?;
-    let read = methods.read(&context, &[WatchKey::Locations]);
-    let answer = read.await?;
-    let count = answer.state.nodes().count();
-    methods
-        .write(answer, count, "Coordinates", |state, writer| {
-            let located = state.nodes().filter(|entry| entry.location.is_some());
-            let count = located.count();
-            write_locations(count, state.nodes().map(AsRef::as_ref), writer);
-        })
-        .await
-}
+/// Lists the known coordinates by the name of their node.
+#[derive(Debug)]
+pub(crate) struct ListNodes;
 
-/// `Coordinate.Node`: a list of one node's coordinate, nothing if that is not known; blocks.
-pub(super) async fn node(methods: &Methods, call: Call<'_>) -> Answered {
-    let request: NodeRequest<'_> = decode(call)?;
-    without_filter(&request.options)?;
-    // A name that no node can have waits for whatever comes.
-    let name = request.node.parse::<NodeName>().ok();
-    let key = name
-        .clone()
-        .map_or(WatchKey::Locations, WatchKey::NodeLocation);
-    let (datacenter, options) = (&request.datacenter, &request.options);
-    let context = methods.context(datacenter, options, call)?;
-    let answer = methods.read(&context, &[key]).await?;
-    methods
-        .write(answer, 1, "Coordinates", move |state, writer| {
-            let entry = name.and_then(|name| state.node(&name));
-            let located = entry.filter(|entry| entry.location.is_some());
-            let count = usize::from(located.is_some());
-            write_locations(count, located.map(AsRef::as_ref).into_iter(), writer);
-        })
-        .await
-}
+impl Read for ListNodes {
+    const METHOD: &'static str = "Coordinate.ListNodes";
+    const FIELD: &'static str = "Coordinates";
+    type Request<'a> = DatacenterRequest<'a>;
+    type Row<'a> = LocationRecord;
 
-/// Writes those of the nodes whose coordinates are known, of which there are `count`.
-fn write_locations<'a>(
-    count: usize,
-    nodes: impl Iterator<Item = &'a NodeEntry>,
-    writer: &mut Writer<'_>,
-) {
-    if count == 0 {
-        return writer.nil();
+    fn new(request: &DatacenterRequest<'_>) -> Result<Self, MethodError> {
+        refuse_filter(&request.options)?;
+        Ok(Self)
     }
-    writer.array(count);
-    for location in nodes.filter_map(LocationRecord::of) {
-        location.write(writer);
+
+    fn scopes(&self, _: &State) -> Vec<WatchKey> {
+        vec![WatchKey::Locations]
+    }
+
+    fn size(&self, state: &State) -> usize {
+        state.node_count()
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        _: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        state.nodes().filter_map(|entry| LocationRecord::of(entry))
     }
 }
 
-/// These reads have no filter. What is not carried out must not look as if everything matched.
-fn without_filter(options: &QueryOptions<'_>) -> Result<(), Fault> {
+/// Lists the coordinate of one node, if it is known.
+#[derive(Debug)]
+pub(crate) struct OfNode(Option<NodeName>);
+
+impl Read for OfNode {
+    const METHOD: &'static str = "Coordinate.Node";
+    const FIELD: &'static str = "Coordinates";
+    type Request<'a> = NodeRequest<'a>;
+    type Row<'a> = LocationRecord;
+
+    fn new(request: &NodeRequest<'_>) -> Result<Self, MethodError> {
+        refuse_filter(&request.options)?;
+        Ok(Self(request.node.parse().ok()))
+    }
+
+    fn scopes(&self, _: &State) -> Vec<WatchKey> {
+        vec![
+            self.0
+                .clone()
+                .map_or(WatchKey::Locations, WatchKey::NodeLocation),
+        ]
+    }
+
+    fn size(&self, _: &State) -> usize {
+        1
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        _: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        self.0
+            .iter()
+            .filter_map(|name| LocationRecord::of(state.node(name)?))
+    }
+}
+
+impl Row for LocationRecord {
+    fn redact(&mut self, grants: &dyn Grants) -> bool {
+        grants.allow(Resource::NODE.read(&self.node))
+    }
+}
+
+/// Sets the coordinate of a node. It shows within five seconds or so, if there is such a node then.
+#[derive(Debug)]
+pub(crate) struct Update(pub(crate) Location);
+
+impl Write for Update {
+    const METHOD: &'static str = "Coordinate.Update";
+    type Request<'a> = CoordinateUpdate<'a>;
+    type Reply = ();
+
+    fn new(request: CoordinateUpdate<'_>) -> Result<Self, MethodError> {
+        let (_, location) = draft(request).check().map_err(MethodError::invalid)?;
+        Ok(Self(location))
+    }
+
+    fn request(&self) -> Vec<u8> {
+        encode(&CoordinateUpdate {
+            coordinate: Some((&self.0.coordinate).into()),
+            node: self.0.node.as_str().into(),
+            ..CoordinateUpdate::default()
+        })
+    }
+
+    fn rights<'a>(&'a self, _: &'a State) -> Vec<Right<'a>> {
+        vec![Resource::NODE.write(self.0.node.as_str())]
+    }
+
+    async fn run(self, server: &Server, _: &RequestContext) -> Result<(), MethodError> {
+        Ok(server.pending.put(self.0)?)
+    }
+}
+
+/// Lists the servers of each datacenter whose coordinates the WAN pool knows, by name.
+#[derive(Debug)]
+pub(crate) struct ListDatacenters;
+
+impl Lookup for ListDatacenters {
+    const METHOD: &'static str = "Coordinate.ListDatacenters";
+    type Reply = Vec<DatacenterRecord>;
+
+    fn answer(server: &Server) -> Self::Reply {
+        let members = server.wan().map(Pool::members).unwrap_or_default();
+        by_datacenter(&server.datacenters(), &members, |name| {
+            server.wan()?.coordinate_of(name)
+        })
+    }
+}
+
+/// Refuses a filter: one that is ignored would look as if everything matched.
+fn refuse_filter(options: &QueryOptions<'_>) -> Result<(), MethodError> {
     if options.filter.is_empty() {
         return Ok(());
     }
-    Err(refused("a filter is not supported by this read"))
-}
-
-/// `Coordinate.Update`: nothing; the coordinate shows within five seconds or so, if there is such a
-/// node then.
-///
-/// # Errors
-/// What is missing or wrong, or too many wait; nothing will be written.
-pub(super) fn update(methods: &Methods, call: Call<'_>) -> Answered {
-    let request: CoordinateUpdate<'_> = decode(call)?;
-    let options = QueryOptions {
-        token: request.token.clone(),
-        ..QueryOptions::default()
-    };
-    let context = methods.context(&request.datacenter, &options, call)?;
-    let (_, location) = draft(request).check().map_err(refused)?;
-    methods.api.locate(&context, location)?;
-    Ok(vec![EMPTY])
+    Err(MethodError::invalid(
+        "a filter is not supported by this read",
+    ))
 }
 
 fn draft(request: CoordinateUpdate<'_>) -> LocationDraft {
@@ -106,21 +164,45 @@ fn draft(request: CoordinateUpdate<'_>) -> LocationDraft {
     }
 }
 
-/// `Coordinate.ListDatacenters`: the servers of each datacenter, as far as it is known where they
-/// are. The request names no datacenter, and this never waits.
-pub(super) fn list_datacenters(methods: &Methods) -> Answered {
-    let wan = methods.membership.wan.as_ref();
-    let known = methods.api.server_locations(wan).map_err(refused)?;
-    let shown = known.iter().map(|known| DatacenterRecord {
-        area: Text::from("wan"),
-        servers: known
-            .servers
-            .iter()
-            .map(|(node, coordinate)| LocationRecord::new(node, coordinate))
-            .collect(),
-        datacenter: Text::from(known.datacenter.as_str()),
-    });
-    Ok(encode(&shown.collect::<Vec<_>>()))
+fn by_datacenter(
+    known: &[Datacenter],
+    members: &[Member],
+    coordinate_of: impl Fn(&str) -> Option<Coordinate>,
+) -> Vec<DatacenterRecord> {
+    let known = known.iter().map(|name| (name.as_str(), Vec::new()));
+    let mut found: BTreeMap<&str, Vec<LocationRecord>> = known.collect();
+    let is_there =
+        |member: &&Member| !matches!(member.status, MemberStatus::None | MemberStatus::Left);
+    for member in members.iter().filter(is_there) {
+        let Some(datacenter) = member.tags.get("dc") else {
+            continue;
+        };
+        let servers = found.entry(datacenter).or_default();
+        if let Some(coordinate) = coordinate_of(&member.name) {
+            servers.push(LocationRecord::new(
+                short_name(member, datacenter),
+                &coordinate,
+            ));
+        }
+    }
+    let found = found.into_iter();
+    found
+        .map(|(datacenter, mut servers)| {
+            servers.sort_unstable_by(|one, other| one.node.cmp(&other.node));
+            DatacenterRecord {
+                datacenter: datacenter.to_owned(),
+                area: "wan".to_owned(),
+                servers,
+            }
+        })
+        .collect()
+}
+
+/// The name of a server's node: in the WAN pool its datacenter follows after a dot.
+fn short_name<'a>(member: &'a Member, datacenter: &str) -> &'a str {
+    let name = member.name.as_str();
+    let node = name.strip_suffix(datacenter);
+    node.and_then(|node| node.strip_suffix('.')).unwrap_or(name)
 }
 
 #[cfg(test)]

@@ -4,8 +4,9 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::api::methods::fixture::{Fixture, read, recorded, written};
-use crate::api::wire::{CoordinateRecord, LocationsReply};
+use crate::api::wire::{CoordinateRecord, Encode, LocationsReply, Text};
 use crate::catalog::{Location, Operation, Registration};
+use crate::rpc::Fault;
 use crate::types::{Address, Coordinate, Meta, Node};
 
 async fn register(fixture: &Fixture, node: &str) {
@@ -129,7 +130,7 @@ async fn an_update_shows_within_a_period() {
         .reader()
         .watch(&WatchKey::NodeLocation("n1".parse().unwrap()));
     let request = update_of("n1", Some(&Coordinate::START));
-    assert_eq!(fixture.ask("Coordinate.Update", &request).await, [EMPTY]);
+    assert_eq!(fixture.ask("Coordinate.Update", &request).await, [0x80]);
     watcher.changed().await;
     let reply = fixture
         .ask(
@@ -262,4 +263,43 @@ proptest! {
             }
         });
     }
+}
+
+fn member(name: &str, datacenter: Option<&str>, status: MemberStatus) -> Member {
+    let tag = datacenter.map(|name| ("dc".to_owned(), name.to_owned()));
+    Member {
+        name: name.to_owned(),
+        address: [127, 0, 0, 1].into(),
+        port: 8302,
+        tags: std::sync::Arc::new(tag.into_iter().collect()),
+        status,
+        versions: [1, 5, 2, 2, 5, 4],
+    }
+}
+
+#[test]
+fn servers_are_listed_by_datacenter_without_it_in_their_names() {
+    let known = ["dc1".parse().unwrap()];
+    let members = [
+        member("b.dc2", Some("dc2"), MemberStatus::Failed),
+        member("a.dc2", Some("dc2"), MemberStatus::Alive),
+        member("gone.dc2", Some("dc2"), MemberStatus::Left),
+        member("silent.dc3", Some("dc3"), MemberStatus::Alive),
+        member("odd", Some("dc2"), MemberStatus::Alive),
+        member("untagged.dc2", None, MemberStatus::Alive),
+    ];
+    let coordinate_of = |name: &str| (name != "silent.dc3").then_some(Coordinate::START);
+    let shown = by_datacenter(&known, &members, coordinate_of);
+    let shown: Vec<_> = shown
+        .iter()
+        .map(|one| {
+            let nodes: Vec<_> = one.servers.iter().map(|it| it.node.as_str()).collect();
+            (one.datacenter.as_str(), nodes.join(" "))
+        })
+        .collect();
+    let expected = [("dc1", ""), ("dc2", "a b odd"), ("dc3", "")];
+    assert_eq!(
+        shown,
+        expected.map(|(name, nodes)| (name, nodes.to_owned()))
+    );
 }

@@ -1,20 +1,24 @@
 //! `Internal`: events, keys, and what pages for people show.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 
-use super::{Methods, decode, encode, filter, refused, write_rows};
+use super::select::all_instances;
+use crate::api::method::Read;
+use crate::api::rpc::{Methods, decode, token};
+use crate::api::selection::Selection;
 use crate::api::wire::{
-    CheckServiceNode, DatacenterRequest, EventFireRequest, KeyringReply, KeyringRequest,
-    KeyringResponse, Map, NodeInfo, NodeRequest, QueryMeta, ServiceDumpRequest, Text,
+    self, CheckServiceNode, DatacenterRequest, EventFireRequest, KeyringReply, KeyringRequest,
+    KeyringResponse, Map, NodeRequest, QueryMeta, ServiceDumpRequest, Text, encode,
 };
 use crate::api::{KeyAsking, PoolKeys, event};
-use crate::catalog::{Instance, NodeEntry, State, WatchKey};
-use crate::filter::{Filter, HealthRow, NodeRow, RowKind};
+use crate::api::{MethodError, Resource, Right};
+use crate::catalog::{NodeEntry, State, WatchKey};
+use crate::filter::{HealthRow, NodeRow, RowKind};
 use crate::gossip::keyring::Key;
 use crate::gossip::serf::KeyOperation;
-use crate::msgpack::Writer;
 use crate::rpc::{Answered, Call, Fault};
-use crate::types::{Datacenter, NodeName};
+use crate::types::{Datacenter, NodeName, RequestContext};
 
 /// What a caller is told that has proven nothing about itself, before it learns or changes a key.
 const UNVERIFIED: &str = "gossip keys are listed and changed here only for callers with a verified \
@@ -30,7 +34,10 @@ const SHOWN_MAX: usize = 64;
 /// It has no name, or is too long; nobody was told.
 pub(super) async fn event_fire(methods: &Methods, call: Call<'_>) -> Answered {
     let request: EventFireRequest<'_> = decode(call)?;
-    methods.context(&request.datacenter, &request.options, call)?;
+    let context = methods.context(call)?;
+    methods
+        .api
+        .authorize(&context, &[Resource::EVENT.write(&request.name)])?;
     let lan = &methods.membership.lan;
     let fired = event::fire(lan, &request.name, request.payload).await;
     fired.map_err(refused)?;
@@ -40,112 +47,139 @@ pub(super) async fn event_fire(methods: &Methods, call: Call<'_>) -> Answered {
     }))
 }
 
-/// `Internal.NodeInfo`: one node with its services and checks, nothing if there is none; blocks. A
-/// filter is one on nodes.
-pub(super) async fn node_info(methods: &Methods, call: Call<'_>) -> Answered {
-    let request: NodeRequest<'_> = decode(call)?;
-    // A name that no node can have waits for whatever comes.
-    let name = request.node.parse::<NodeName>().ok();
-    let keys = match &name {
-        Some(name) => vec![
-            WatchKey::NodeServices(name.clone()),
-            WatchKey::NodeChecks(name.clone()),
-        ],
-        None => vec![WatchKey::Nodes],
-    };
-    let options = &request.options;
-    let filter = filter(options, RowKind::Node)?;
-    let context = methods.context(&request.datacenter, options, call)?;
-    let answer = methods.read(&context, &keys).await?;
-    let datacenter = methods.api.datacenter().clone();
-    methods
-        .write(answer, 1, "Dump", move |state, writer| {
-            let entry = name.and_then(|name| state.node(&name));
-            let nodes = entry.into_iter().map(AsRef::as_ref);
-            write_nodes(nodes, &datacenter, filter.as_ref(), writer);
+/// Lists one node with its services and checks. A filter is one on nodes.
+#[derive(Debug)]
+pub(crate) struct NodeInfo {
+    name: Option<NodeName>,
+    selection: Selection,
+}
+
+impl Read for NodeInfo {
+    const METHOD: &'static str = "Internal.NodeInfo";
+    const FIELD: &'static str = "Dump";
+    type Request<'a> = NodeRequest<'a>;
+    type Row<'a> = wire::NodeInfo<'a>;
+
+    fn new(request: &NodeRequest<'_>) -> Result<Self, MethodError> {
+        Ok(Self {
+            name: request.node.parse().ok(),
+            selection: Selection::new(&request.options, RowKind::Node)?,
         })
-        .await
+    }
+
+    fn scopes(&self, _: &State) -> Vec<WatchKey> {
+        match self.name.clone() {
+            Some(name) => vec![
+                WatchKey::NodeServices(name.clone()),
+                WatchKey::NodeChecks(name),
+            ],
+            None => vec![WatchKey::Nodes],
+        }
+    }
+
+    fn size(&self, _: &State) -> usize {
+        1
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        datacenter: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        let node = self.name.iter().filter_map(|name| state.node(name));
+        node.filter_map(|entry| dump(entry, &self.selection, datacenter))
+    }
 }
 
-/// `Internal.NodeDump`: all nodes with their services and checks, by name; blocks. A filter is one on
-/// nodes.
-pub(super) async fn node_dump(methods: &Methods, call: Call<'_>) -> Answered {
-    let request: DatacenterRequest<'_> = decode(call)?;
-    let options = &request.options;
-    let filter = filter(options, RowKind::Node)?;
-    let context = methods.context(&request.datacenter, options, call)?;
-    let answer = methods.read(&context, &EVERYTHING).await?;
-    let datacenter = methods.api.datacenter().clone();
-    let count = answer.state.nodes().count();
-    methods
-        .write(answer, count, "Dump", move |state, writer| {
-            let nodes = state.nodes().map(AsRef::as_ref);
-            write_nodes(nodes, &datacenter, filter.as_ref(), writer);
+/// Lists all nodes with their services and checks. A filter is one on nodes.
+#[derive(Debug)]
+pub(crate) struct NodeDump(Selection);
+
+impl Read for NodeDump {
+    const METHOD: &'static str = "Internal.NodeDump";
+    const FIELD: &'static str = "Dump";
+    type Request<'a> = DatacenterRequest<'a>;
+    type Row<'a> = wire::NodeInfo<'a>;
+
+    fn new(request: &DatacenterRequest<'_>) -> Result<Self, MethodError> {
+        Selection::new(&request.options, RowKind::Node).map(Self)
+    }
+
+    fn scopes(&self, _: &State) -> Vec<WatchKey> {
+        everything()
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        datacenter: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        state
+            .nodes()
+            .filter_map(|entry| dump(entry, &self.0, datacenter))
+    }
+}
+
+/// Lists all instances with their nodes and checks.
+#[derive(Debug)]
+pub(crate) struct ServiceDump {
+    /// Whether only proxies or gateways are asked for, of which there are none.
+    in_mesh: bool,
+    selection: Selection,
+}
+
+impl Read for ServiceDump {
+    const METHOD: &'static str = "Internal.ServiceDump";
+    const FIELD: &'static str = "Nodes";
+    type Request<'a> = ServiceDumpRequest<'a>;
+    type Row<'a> = CheckServiceNode<'a>;
+
+    fn new(request: &ServiceDumpRequest<'_>) -> Result<Self, MethodError> {
+        Ok(Self {
+            in_mesh: request.use_kind && !request.kind.is_empty(),
+            selection: Selection::new(&request.options, RowKind::Health)?,
         })
-        .await
+    }
+
+    fn scopes(&self, _: &State) -> Vec<WatchKey> {
+        everything()
+    }
+
+    fn size(&self, state: &State) -> usize {
+        self.selection
+            .weigh(state.instance_count().try_into().unwrap_or(usize::MAX))
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        datacenter: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        let rows = all_instances(state).filter(|&(node, instance)| {
+            let row = HealthRow {
+                node,
+                instance,
+                datacenter,
+            };
+            !self.in_mesh && self.selection.takes_row(&row)
+        });
+        rows.map(|(node, instance)| CheckServiceNode::new(node, instance, datacenter))
+    }
 }
 
-/// `Internal.ServiceDump`: all instances with their nodes and checks; blocks. There are no services
-/// of other kinds than the usual one, so that a read of these has no rows.
-pub(super) async fn service_dump(methods: &Methods, call: Call<'_>) -> Answered {
-    let request: ServiceDumpRequest<'_> = decode(call)?;
-    let options = &request.options;
-    let filter = filter(options, RowKind::Health)?;
-    let context = methods.context(&request.datacenter, options, call)?;
-    let answer = methods.read(&context, &EVERYTHING).await?;
-    let datacenter = methods.api.datacenter().clone();
-    let nowhere = request.use_kind && !request.kind.is_empty();
-    let count = answer.state.nodes().count();
-    methods
-        .write(answer, count, "Nodes", move |state, writer| {
-            let rows = instances(state).filter(|_| !nowhere);
-            write_instances(rows, &datacenter, filter.as_ref(), writer);
-        })
-        .await
+fn everything() -> Vec<WatchKey> {
+    vec![WatchKey::Nodes, WatchKey::Services, WatchKey::Checks]
 }
 
-/// What dumps of everything show, and so wake for.
-const EVERYTHING: [WatchKey; 3] = [WatchKey::Nodes, WatchKey::Services, WatchKey::Checks];
-
-/// Instances with their nodes, by node and id.
-fn instances(state: &State) -> impl Iterator<Item = (&NodeEntry, &Instance)> {
-    state.nodes().flat_map(|entry| {
-        let instances = entry.instances();
-        instances.map(|instance| (entry.as_ref(), instance.as_ref()))
-    })
-}
-
-fn write_nodes<'a>(
-    nodes: impl Iterator<Item = &'a NodeEntry>,
+fn dump<'a>(
+    entry: &'a NodeEntry,
+    selection: &Selection,
     datacenter: &Datacenter,
-    filter: Option<&Filter>,
-    writer: &mut Writer<'_>,
-) {
-    let is_shown = |entry: &&NodeEntry| {
-        let node = &*entry.node;
-        filter.is_none_or(|filter| filter.takes(&NodeRow { node, datacenter }))
-    };
-    let shown = nodes.filter(is_shown);
-    write_rows(shown, writer, |entry| NodeInfo::new(entry, datacenter));
-}
-
-fn write_instances<'a>(
-    rows: impl Iterator<Item = (&'a NodeEntry, &'a Instance)>,
-    datacenter: &Datacenter,
-    filter: Option<&Filter>,
-    writer: &mut Writer<'_>,
-) {
-    let is_shown = |(node, instance): &(&NodeEntry, &Instance)| {
-        let row = HealthRow {
-            node,
-            instance,
-            datacenter,
-        };
-        filter.is_none_or(|filter| filter.takes(&row))
-    };
-    write_rows(rows.filter(is_shown), writer, |(node, instance)| {
-        CheckServiceNode::new(node, instance, datacenter)
-    });
+) -> Option<wire::NodeInfo<'a>> {
+    let node = &entry.node;
+    selection
+        .takes_row(&NodeRow { node, datacenter })
+        .then(|| wire::NodeInfo::new(entry))
 }
 
 /// `Internal.KeyringOperation`: has the members of both pools do something with their keys (`list`,
@@ -169,6 +203,15 @@ pub(super) async fn keyring_operation(methods: &Methods, call: Call<'_>) -> Answ
             "argument LocalOnly can only be used for list operations",
         ));
     }
+    let context = RequestContext {
+        token: token(call),
+        ..RequestContext::default()
+    };
+    let right = Right {
+        writes: operation != KeyOperation::List,
+        ..Resource::KEYRING.read("")
+    };
+    methods.api.authorize(&context, &[right])?;
     let lan_only = request.local_only || request.forwarded;
     let asking = KeyAsking::new(request.relay_factor, lan_only).map_err(refused)?;
     let (api, membership) = (&methods.api, &methods.membership);
@@ -224,5 +267,8 @@ fn number(count: usize) -> u64 {
     u64::try_from(count).unwrap_or(u64::MAX)
 }
 
+fn refused(reason: impl Display) -> Fault {
+    MethodError::invalid(reason).into()
+}
 #[cfg(test)]
 mod tests;

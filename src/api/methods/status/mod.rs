@@ -3,8 +3,11 @@
 
 use std::time::Duration;
 
-use super::{Methods, decode, encode, query_meta, refused};
-use crate::api::wire::{HeartbeatRequest, RaftStats, Text};
+use crate::api::MethodError;
+use crate::api::method::Lookup;
+use crate::api::rpc::{Methods, decode, token};
+use crate::api::server::Server;
+use crate::api::wire::{HeartbeatRequest, QueryMeta, RaftStats, encode};
 use crate::catalog::WatchKey;
 use crate::rpc::{Answered, Call};
 use crate::types::{Consistency, Index, RequestContext, SERVERS_SERVICE};
@@ -12,32 +15,61 @@ use crate::types::{Consistency, Index, RequestContext, SERVERS_SERVICE};
 /// Term of a log that one server orders by itself, and has since its start.
 const TERM: u64 = 1;
 
-/// `Status.Leader`: its address, or empty.
-pub(super) fn leader(methods: &Methods) -> Answered {
-    let leader = methods.api.leader().map_err(refused)?;
-    let address = leader.map(|address| address.to_string());
-    Ok(encode(&Text::from(address.unwrap_or_default())))
+/// Answers nothing: shows that the server takes calls.
+#[derive(Debug)]
+pub(crate) struct Ping;
+
+impl Lookup for Ping {
+    const METHOD: &'static str = "Status.Ping";
+    type Reply = ();
+
+    fn answer(_: &Server) {}
 }
 
-/// `Status.Peers`: addresses of the servers.
-pub(super) fn peers(methods: &Methods) -> Answered {
-    let peers = methods.api.peers().map_err(refused)?;
-    let peers = peers.iter().map(|address| Text::from(address.to_string()));
-    Ok(encode(&peers.collect::<Vec<_>>()))
+/// Gives the leader's address, or an empty text.
+#[derive(Debug)]
+pub(crate) struct Leader;
+
+impl Lookup for Leader {
+    const METHOD: &'static str = "Status.Leader";
+    type Reply = String;
+
+    fn answer(server: &Server) -> Self::Reply {
+        let address = server.raft.status().leader_address;
+        address.map(|it| it.to_string()).unwrap_or_default()
+    }
 }
 
-/// `Status.RaftStats`: how far this server's log is. It leads, so that its last contact with the
-/// leader is always now.
-#[expect(
-    clippy::unnecessary_wraps,
-    reason = "all methods answer in the same form"
-)]
-pub(super) fn raft_stats(methods: &Methods) -> Answered {
-    Ok(encode(&RaftStats {
-        last_contact: Text::from("0"),
-        last_index: methods.api.reader().applied().0,
-        last_term: TERM,
-    }))
+/// Lists the addresses of the servers.
+#[derive(Debug)]
+pub(crate) struct Peers;
+
+impl Lookup for Peers {
+    const METHOD: &'static str = "Status.Peers";
+    type Reply = Vec<String>;
+
+    fn answer(server: &Server) -> Self::Reply {
+        let status = server.raft.status();
+        let servers = status.servers.iter();
+        servers.map(|it| it.peer.address.to_string()).collect()
+    }
+}
+
+/// Tells how far this server's log is applied.
+#[derive(Debug)]
+pub(crate) struct Stats;
+
+impl Lookup for Stats {
+    const METHOD: &'static str = "Status.RaftStats";
+    type Reply = RaftStats;
+
+    fn answer(server: &Server) -> Self::Reply {
+        RaftStats {
+            last_contact: "0".to_owned(),
+            last_index: server.reader.applied().0,
+            last_term: TERM,
+        }
+    }
 }
 
 /// `Status.Heartbeat`: a stale long poll of the service `consul` without its rows. It also ends when
@@ -45,9 +77,10 @@ pub(super) fn raft_stats(methods: &Methods) -> Answered {
 pub(super) async fn heartbeat(methods: &Methods, call: Call<'_>) -> Answered {
     let request: HeartbeatRequest = decode(call)?;
     let keys = [WatchKey::ServiceHealth(
-        SERVERS_SERVICE.parse().map_err(refused)?,
+        SERVERS_SERVICE.parse().map_err(MethodError::invalid)?,
     )];
     let at_once = RequestContext {
+        token: token(call),
         consistency: Consistency::Stale,
         ..RequestContext::default()
     };
@@ -56,12 +89,18 @@ pub(super) async fn heartbeat(methods: &Methods, call: Call<'_>) -> Answered {
         wait: Some(Duration::from_nanos(request.wait)),
         ..at_once.clone()
     };
-    let mut status = methods.api.raft().map_err(refused)?.status_changed();
+    methods.api.authorize(&at_once, &[])?;
+    let server = methods.api.server()?;
+    let mut status = server.raft.status_changed();
     tokio::select! {
-        answer = methods.read(&long_poll, &keys) => drop(answer?),
+        answer = server.long_poll(&long_poll, &keys) => drop(answer.map_err(MethodError::from)?),
         _ = status.wait_for(|status| status.leader.is_none()) => {}
     }
-    Ok(encode(&query_meta(&methods.read(&at_once, &keys).await?)))
+    let (_, meta) = server
+        .long_poll(&at_once, &keys)
+        .await
+        .map_err(MethodError::from)?;
+    Ok(encode(&QueryMeta::from(meta)))
 }
 
 #[cfg(test)]

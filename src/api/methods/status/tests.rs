@@ -23,7 +23,7 @@ async fn leader_peers_and_pings_are_answered_as_recorded() {
 async fn raft_stats_tell_the_last_index() {
     let fixture = Fixture::new().await;
     let answer = fixture.call("Status.RaftStats", &[0x80]).await.unwrap();
-    let stats: RaftStats<'_> = read(&answer);
+    let stats: RaftStats = read(&answer);
     let applied = fixture.methods.api.reader().applied().0;
     let expected = ("0", TERM, applied);
     let found = (&*stats.last_contact, stats.last_term, stats.last_index);

@@ -1,15 +1,17 @@
-//! Writes: one call for each operation.
+//! Reads and writes entries of the catalog for the agent's own parts, such as anti-entropy.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 
-use super::together::{Boxed, all};
-use super::{Remote, encoded};
-use crate::api::ReadError;
-use crate::api::wire::{
-    CoordinateRecord, CoordinateUpdate, DeregisterRequest, OwnDeregisterRequest, RegisterRequest,
-};
-use crate::catalog::{Deregistration, Location, Operation};
-use crate::types::{NodeId, NodeName, RequestContext};
+use futures_util::future::try_join_all;
+
+use super::authorize::{Resource, Right};
+use super::call::{Api, Role};
+use super::error::MethodError;
+use super::forward::Excerpt;
+use super::methods::register::{Deregister, Register, rights_to_deregister, rights_to_register};
+use crate::catalog::{Deregistration, Operation, State};
+use crate::types::{Index, NodeId, NodeName, RequestContext};
 
 /// Calls that are under way at a time.
 const UNDER_WAY_MAX: usize = 16;
@@ -18,101 +20,100 @@ const UNDER_WAY_MAX: usize = 16;
 /// and with it for all on it.
 type Touched = (NodeName, Option<String>);
 
-impl Remote {
-    /// Carries out operations in their order; those next to each other that change different
-    /// entries go together. Each one is done whole or not at all, but those before one that fails
-    /// are done.
+impl Api {
+    /// Gives a state that has at least `excerpt`, without a long poll. Nothing is redacted, so the
+    /// caller needs the right to read all services.
     ///
     /// # Errors
-    /// [`ReadError`] of the first that failed; those beside it may be done too.
-    pub(in crate::api) async fn write(
+    /// [`MethodError`].
+    pub async fn excerpt(
         &self,
         context: &RequestContext,
-        operations: &[Operation],
-    ) -> Result<(), ReadError> {
-        let own = operations.iter().find_map(|operation| match operation {
+        excerpt: Excerpt<'_>,
+    ) -> Result<Arc<State>, MethodError> {
+        let role = self.route(context)?;
+        self.authorize(
+            context,
+            &[
+                Resource::NODE.read(excerpt.node()),
+                Resource::SERVICE.read(""),
+            ],
+        )?;
+        let context = RequestContext {
+            index: None,
+            ..context.clone()
+        };
+        Ok(match role {
+            Role::Server(server) => server.long_poll(&context, &[]).await?.0,
+            Role::Client(remote) => Arc::new(remote.excerpt(&context, excerpt).await?.0),
+        })
+    }
+
+    /// Gives this server's state as it is, also without a leader, to an operator.
+    ///
+    /// # Errors
+    /// The caller is no operator, or this is a client agent.
+    pub fn replica(&self, context: &RequestContext) -> Result<Arc<State>, MethodError> {
+        self.authorize(context, &[Resource::OPERATOR.read("")])?;
+        Ok(self.server()?.reader.state())
+    }
+
+    /// Applies `operations`: atomically on a server. A client agent makes a call for each, in their order
+    /// where they change the same entry, and returns the index 0.
+    ///
+    /// # Errors
+    /// [`MethodError`]; on a client agent some of the operations may have been applied.
+    pub async fn apply(
+        &self,
+        context: &RequestContext,
+        operations: Vec<Operation>,
+    ) -> Result<Index, MethodError> {
+        if let Role::Server(server) = self.route(context)? {
+            self.authorize(context, &rights(&operations, &server.reader.state()))?;
+            return server.commit(context, operations).await;
+        }
+        let machine = operations.iter().find_map(|operation| match operation {
             Operation::Own(_, id) => Some(*id),
             _ => None,
         });
-        let mut rest = operations;
+        let mut rest = &operations[..];
         while !rest.is_empty() {
-            let (together, later) = rest.split_at(independent(rest));
-            rest = later;
-            let calls = together.iter().map(|operation| -> Boxed<'_, _> {
-                Box::pin(self.carry_out(context, own, operation))
-            });
-            all(calls.collect()).await?;
+            let together;
+            (together, rest) = rest.split_at(independent(rest));
+            let mut calls = Vec::new();
+            for operation in together {
+                calls.push(self.forward(context, machine, operation.clone()));
+            }
+            try_join_all(calls).await?;
         }
-        Ok(())
+        Ok(Index::ZERO)
     }
 
-    /// Says where a node is.
-    ///
-    /// # Errors
-    /// [`ReadError`].
-    pub(in crate::api) async fn locate(
+    async fn forward(
         &self,
         context: &RequestContext,
-        location: &Location,
-    ) -> Result<(), ReadError> {
-        let request = CoordinateUpdate {
-            coordinate: Some(CoordinateRecord::from(&location.coordinate)),
-            datacenter: self.datacenter(context).into(),
-            node: location.node.as_str().into(),
-            token: token(context).into(),
-            ..CoordinateUpdate::default()
-        };
-        self.tell(context, "Coordinate.Update", &encoded(&request))
-            .await
-    }
-
-    async fn carry_out(
-        &self,
-        context: &RequestContext,
-        own: Option<NodeId>,
-        operation: &Operation,
-    ) -> Result<(), ReadError> {
-        let datacenter = self.datacenter(context);
+        machine: Option<NodeId>,
+        operation: Operation,
+    ) -> Result<(), MethodError> {
         match operation {
             Operation::Register(registration) => {
-                let request = RegisterRequest {
-                    datacenter: datacenter.into(),
-                    token: token(context).into(),
-                    ..RegisterRequest::new(registration)
-                };
-                self.tell(context, "Catalog.Register", &encoded(&request))
-                    .await
+                self.write(context, Register::from(*registration)).await
             }
-            Operation::Deregister(what) => {
-                let request = DeregisterRequest {
-                    datacenter: datacenter.into(),
-                    token: token(context).into(),
-                    ..DeregisterRequest::new(what)
-                };
-                let request = match own {
-                    None => encoded(&request),
-                    Some(id) => encoded(&OwnDeregisterRequest {
-                        node_id: id.to_string().into(),
-                        request,
-                    }),
-                };
-                self.tell(context, "Catalog.Deregister", &request).await
-            }
-            // The one goes with each of the others: a registration names the machine anyway. And
-            // servers alone doubt.
-            Operation::Own(..) | Operation::Doubt(..) => Ok(()),
-            Operation::Locate(locations) => {
-                for location in locations {
-                    self.locate(context, location).await?;
-                }
-                Ok(())
-            }
+            Operation::Deregister(what) => self.write(context, Deregister::by(machine, what)).await,
+            // The machine's id travels with each of the other calls, and only servers doubt.
+            Operation::Locate(_) | Operation::Own(..) | Operation::Doubt(..) => Ok(()),
         }
     }
 }
 
-fn token(context: &RequestContext) -> &str {
-    context.token.as_deref().unwrap_or_default()
+fn rights<'a>(operations: &'a [Operation], state: &'a State) -> Vec<Right<'a>> {
+    let rights = operations.iter().flat_map(|operation| match operation {
+        Operation::Register(registration) => rights_to_register(registration, state),
+        Operation::Deregister(what) => rights_to_deregister(what, state),
+        Operation::Own(node, _) => vec![Resource::NODE.read(node.as_str())],
+        Operation::Locate(_) | Operation::Doubt(..) => vec![Resource::NODE.write("")],
+    });
+    rights.collect()
 }
 
 /// How many of the first operations change different entries; at least one, at most

@@ -1,46 +1,40 @@
-//! What is said of where nodes are, checked; and where the servers of each datacenter are.
+//! Validates an update of a coordinate, from HTTP or from an agent.
 
-use std::collections::BTreeMap;
-
-use super::{Api, NoServers, ReadError};
 use crate::catalog::Location;
-use crate::gossip::pool::Pool;
-use crate::types::{
-    Coordinate, CoordinateError, Datacenter, Member, MemberStatus, NameError, NodeName,
-};
+use crate::types::{Coordinate, CoordinateError, Datacenter, NameError, NodeName};
 
 /// Characters of a network segment that an error shows.
 const SHOWN_MAX: usize = 64;
 
 /// Says where a node is; decoded but not checked.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct LocationDraft {
+pub(crate) struct LocationDraft {
     /// Datacenter of the node; empty where none is named.
-    pub datacenter: String,
+    pub(crate) datacenter: String,
     /// Name of the node.
-    pub node: String,
+    pub(crate) node: String,
     /// Network segment, of which there are none.
-    pub segment: String,
+    pub(crate) segment: String,
     /// Where it is.
-    pub coordinate: Option<CoordinateDraft>,
+    pub(crate) coordinate: Option<CoordinateDraft>,
 }
 
 /// The numbers of a coordinate, in seconds.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct CoordinateDraft {
+pub(crate) struct CoordinateDraft {
     /// Place in the space.
-    pub vector: Vec<f64>,
+    pub(crate) vector: Vec<f64>,
     /// How sure the place is.
-    pub error: f64,
+    pub(crate) error: f64,
     /// Correction of every distance.
-    pub adjustment: f64,
+    pub(crate) adjustment: f64,
     /// Time from the node to the core of the network.
-    pub height: f64,
+    pub(crate) height: f64,
 }
 
 /// Why a coordinate is refused. Nothing was changed, and the same is refused again.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum LocationError {
+pub(crate) enum LocationError {
     /// It is nobody's.
     #[error("Must provide node")]
     NoNode,
@@ -69,7 +63,7 @@ impl LocationDraft {
     ///
     /// # Errors
     /// [`LocationError`].
-    pub fn check(self) -> Result<(Option<Datacenter>, Location), LocationError> {
+    pub(crate) fn check(self) -> Result<(Option<Datacenter>, Location), LocationError> {
         let named = Some(self.datacenter).filter(|name| !name.is_empty());
         let datacenter = named.map(|name| name.parse()).transpose();
         let datacenter = datacenter.map_err(|_| LocationError::NoPathToDatacenter)?;
@@ -92,123 +86,9 @@ impl LocationDraft {
     }
 }
 
-/// Where the servers of one datacenter are.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ServerLocations {
-    /// Its name, as its servers tell it.
-    pub datacenter: String,
-    /// The names of the servers' nodes, in order, and where they are.
-    pub servers: Vec<(String, Coordinate)>,
-}
-
-impl Api {
-    /// Where the servers of each datacenter are, as far as `wan`, the pool of all datacenters, knows
-    /// that; in the order of names. Those that have left are not in it.
-    ///
-    /// # Errors
-    /// This is a client agent: see [`Api::find_server_locations`].
-    pub fn server_locations(&self, wan: Option<&Pool>) -> Result<Vec<ServerLocations>, NoServers> {
-        let known = self.datacenters(wan)?;
-        let members = wan.map(Pool::members);
-        let members = members.as_deref().unwrap_or_default();
-        let coordinate_of = |name: &str| wan?.coordinate_of(name);
-        Ok(by_datacenter(&known, members, coordinate_of))
-    }
-
-    /// The same, asked of a server on a client agent.
-    ///
-    /// # Errors
-    /// [`ReadError`].
-    pub async fn find_server_locations(
-        &self,
-        wan: Option<&Pool>,
-    ) -> Result<Vec<ServerLocations>, ReadError> {
-        match &self.remote {
-            Some(remote) => remote.server_locations().await,
-            None => Ok(self.server_locations(wan)?),
-        }
-    }
-}
-
-fn by_datacenter(
-    known: &[Datacenter],
-    members: &[Member],
-    coordinate_of: impl Fn(&str) -> Option<Coordinate>,
-) -> Vec<ServerLocations> {
-    let known = known.iter().map(|name| (name.as_str(), Vec::new()));
-    let mut found: BTreeMap<&str, Vec<(String, Coordinate)>> = known.collect();
-    let is_there =
-        |member: &&Member| !matches!(member.status, MemberStatus::None | MemberStatus::Left);
-    for member in members.iter().filter(is_there) {
-        let Some(datacenter) = member.tags.get("dc") else {
-            continue;
-        };
-        let servers = found.entry(datacenter).or_default();
-        if let Some(coordinate) = coordinate_of(&member.name) {
-            servers.push((short_name(member, datacenter).to_owned(), coordinate));
-        }
-    }
-    let found = found.into_iter();
-    found
-        .map(|(datacenter, mut servers)| {
-            servers.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
-            ServerLocations {
-                datacenter: datacenter.to_owned(),
-                servers,
-            }
-        })
-        .collect()
-}
-
-/// The name of a server's node: in the WAN pool its datacenter follows after a dot.
-fn short_name<'a>(member: &'a Member, datacenter: &str) -> &'a str {
-    let name = member.name.as_str();
-    let node = name.strip_suffix(datacenter);
-    node.and_then(|node| node.strip_suffix('.')).unwrap_or(name)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn member(name: &str, datacenter: Option<&str>, status: MemberStatus) -> Member {
-        let tag = datacenter.map(|name| ("dc".to_owned(), name.to_owned()));
-        Member {
-            name: name.to_owned(),
-            address: [127, 0, 0, 1].into(),
-            port: 8302,
-            tags: std::sync::Arc::new(tag.into_iter().collect()),
-            status,
-            versions: [1, 5, 2, 2, 5, 4],
-        }
-    }
-
-    #[test]
-    fn servers_are_listed_by_datacenter_without_it_in_their_names() {
-        let known = ["dc1".parse().unwrap()];
-        let members = [
-            member("b.dc2", Some("dc2"), MemberStatus::Failed),
-            member("a.dc2", Some("dc2"), MemberStatus::Alive),
-            member("gone.dc2", Some("dc2"), MemberStatus::Left),
-            member("silent.dc3", Some("dc3"), MemberStatus::Alive),
-            member("odd", Some("dc2"), MemberStatus::Alive),
-            member("untagged.dc2", None, MemberStatus::Alive),
-        ];
-        let coordinate_of = |name: &str| (name != "silent.dc3").then_some(Coordinate::START);
-        let shown = by_datacenter(&known, &members, coordinate_of);
-        let shown: Vec<_> = shown
-            .iter()
-            .map(|one| {
-                let nodes: Vec<_> = one.servers.iter().map(|(node, _)| node.as_str()).collect();
-                (one.datacenter.as_str(), nodes.join(" "))
-            })
-            .collect();
-        let expected = [("dc1", ""), ("dc2", "a b odd"), ("dc3", "")];
-        assert_eq!(
-            shown,
-            expected.map(|(name, nodes)| (name, nodes.to_owned()))
-        );
-    }
 
     fn draft() -> LocationDraft {
         LocationDraft {

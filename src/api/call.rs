@@ -1,0 +1,305 @@
+//! The one way in: datacenter, rights, freshness, wait, read, redact.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::answer::{Answer, RowSource};
+use super::authorize::{AllowAll, Authorizer, Denial, Grants, Right};
+use super::capacity::Capacity;
+use super::config::Config;
+use super::error::MethodError;
+use super::forward::{Excerpt, Remote, Servers};
+use super::method::{Lookup, Read, Write};
+use super::server::{ReadMeta, Server};
+use super::views::{self, Views};
+use super::wire::{QueryMeta, decode, encode};
+use crate::catalog::{Operation, Reader, Writer};
+use crate::gossip::membership::Membership;
+use crate::metrics::Metrics;
+use crate::raft::Raft;
+use crate::task::Tasks;
+use crate::types::{Consistency, Datacenter, RequestContext};
+
+/// The API of one agent. Clones lead to the same state.
+#[derive(Clone, Debug)]
+pub struct Api {
+    config: Arc<Config>,
+    role: Role,
+    authorizer: Arc<dyn Authorizer>,
+    capacity: Arc<Capacity>,
+}
+
+/// The place where an agent's calls are carried out.
+#[derive(Clone, Debug)]
+pub(super) enum Role {
+    Server(Server),
+    Client(Remote),
+}
+
+impl Api {
+    /// Makes the API of a server.
+    pub fn new(config: Config, reader: Reader, raft: Raft) -> Self {
+        let server = Server {
+            config: Arc::new(config),
+            reader,
+            raft,
+            membership: None,
+            capacity: Arc::default(),
+            newest_kind: Arc::new(Operation::KIND_NEWEST.into()),
+            pending: Arc::default(),
+        };
+        Self {
+            config: Arc::clone(&server.config),
+            authorizer: Arc::new(AllowAll),
+            capacity: Arc::clone(&server.capacity),
+            role: Role::Server(server),
+        }
+    }
+
+    /// Makes the API of a client agent, which forwards calls to `servers`.
+    pub fn through(config: Config, servers: Servers) -> Self {
+        let config = Arc::new(config);
+        Self {
+            role: Role::Client(Remote::new(servers, Arc::clone(&config))),
+            authorizer: Arc::new(AllowAll),
+            capacity: Arc::default(),
+            config,
+        }
+    }
+
+    /// Gives a server its gossip pools. Without them it knows no other datacenter.
+    #[must_use]
+    pub fn in_pools(mut self, membership: Option<Membership>) -> Self {
+        if let Role::Server(server) = &mut self.role {
+            server.membership = membership;
+        }
+        self
+    }
+
+    /// Has `authorizer` decide about every call. Default: [`AllowAll`].
+    #[must_use]
+    pub fn guarded_by(self, authorizer: Arc<dyn Authorizer>) -> Self {
+        Self { authorizer, ..self }
+    }
+
+    /// Answers a read: at once, or with `context.index` when its index is higher or the wait is over.
+    pub(crate) fn read<'a, M: Read>(
+        &'a self,
+        context: &'a RequestContext,
+        request: &M::Request<'_>,
+    ) -> impl Future<Output = Result<Answer<M>, MethodError>> + use<'a, M> {
+        let method = M::new(request);
+        let forwarded = self.remote().map(|_| encode(request)).unwrap_or_default();
+        async move {
+            let (method, role) = (method?, self.route(context)?);
+            self.authorize(context, &method.rights())?;
+            let (mut source, meta) = match role {
+                Role::Server(server) => {
+                    let scopes = method.scopes(&server.reader.state());
+                    let (state, meta) = server.long_poll(context, &scopes).await?;
+                    (RowSource::State(state), meta)
+                }
+                // Boxed, or each long poll on a server would carry the room for this.
+                Role::Client(remote) => {
+                    Box::pin(forward_read(remote, context, &method, &forwarded)).await?
+                }
+            };
+            if context.peer.is_some() {
+                // herald has no peers, and its own rows must not pass for theirs.
+                source = RowSource::State(Arc::default());
+            }
+            // Ask again: the token may have been revoked during the wait.
+            let grants = self.authorize(context, &method.rights())?;
+            let datacenter = self.config.datacenter_of(context).clone();
+            Ok(Answer {
+                meta,
+                method,
+                source,
+                datacenter,
+                grants,
+            })
+        }
+    }
+
+    /// Carries out a write. For a client agent, its server asks for the rights: they depend on the state.
+    pub(crate) async fn write<M: Write>(
+        &self,
+        context: &RequestContext,
+        method: M,
+    ) -> Result<M::Reply, MethodError> {
+        match self.route(context)? {
+            Role::Server(server) => {
+                self.authorize(context, &method.rights(&server.reader.state()))?;
+                method.run(server, context).await
+            }
+            Role::Client(remote) => Ok(decode(
+                &remote.write(context, M::METHOD, &method.request()).await?,
+            )?),
+        }
+    }
+
+    /// Asks a server of the local datacenter what it knows by itself.
+    pub(crate) async fn look_up<M: Lookup>(
+        &self,
+        token: Option<Arc<str>>,
+    ) -> Result<M::Reply, MethodError> {
+        let context = RequestContext {
+            token,
+            ..RequestContext::default()
+        };
+        self.authorize(&context, &[])?;
+        match &self.role {
+            Role::Server(server) => Ok(M::answer(server)),
+            Role::Client(remote) => Ok(decode(
+                &remote.read(&context, M::METHOD, &encode(&())).await?,
+            )?),
+        }
+    }
+
+    /// Gives the rights of the caller, if they include all that are `needed`.
+    ///
+    /// # Errors
+    /// [`MethodError::Denied`].
+    pub fn authorize(
+        &self,
+        context: &RequestContext,
+        needed: &[Right<'_>],
+    ) -> Result<Arc<dyn Grants>, MethodError> {
+        let grants = Arc::clone(&self.authorizer).grants(context.token.as_deref());
+        let grants = grants.ok_or(Denial::UnknownToken)?;
+        if !needed.iter().all(|right| grants.allow(*right)) {
+            return Err(Denial::MissingRight.into());
+        }
+        Ok(grants)
+    }
+
+    /// Refuses a request for another datacenter.
+    ///
+    /// # Errors
+    /// [`MethodError::NoPathToDatacenter`].
+    pub fn require_local(&self, context: &RequestContext) -> Result<(), MethodError> {
+        let is_local = self.config.datacenter_of(context) == self.datacenter();
+        is_local
+            .then_some(())
+            .ok_or(MethodError::NoPathToDatacenter)
+    }
+
+    /// Decides where a call is carried out. A client agent leaves other datacenters to its servers.
+    pub(super) fn route(&self, context: &RequestContext) -> Result<&Role, MethodError> {
+        if let Role::Server(_) = self.role {
+            self.require_local(context)?;
+        }
+        Ok(&self.role)
+    }
+
+    pub(super) fn server(&self) -> Result<&Server, MethodError> {
+        match &self.role {
+            Role::Server(server) => Ok(server),
+            Role::Client(_) => Err(MethodError::NoServers),
+        }
+    }
+
+    fn remote(&self) -> Option<&Remote> {
+        match &self.role {
+            Role::Server(_) => None,
+            Role::Client(remote) => Some(remote),
+        }
+    }
+}
+
+/// For the other parts of the agent.
+impl Api {
+    /// Starts the views of a client agent, which feed DNS through `writer`; `None` on a server.
+    ///
+    /// `heard` gets the age of a server's state each time that one answers.
+    pub fn start_views(
+        &self,
+        writer: Writer,
+        reader: Reader,
+        heard: impl Fn(Duration) + Send + Sync + 'static,
+        metrics: &Metrics,
+        tasks: &Tasks,
+    ) -> Option<Views> {
+        let start = views::Start {
+            writer,
+            reader,
+            source: Arc::new(self.remote()?.clone()),
+            heard: Arc::new(heard),
+        };
+        Some(Views::start(
+            views::Config::default(),
+            start,
+            metrics,
+            tasks,
+        ))
+    }
+
+    /// Waits until this server's state is as fresh as the leader's.
+    ///
+    /// # Errors
+    /// No leader answered in time, or this is a client agent.
+    pub async fn catch_up(&self) -> Result<(), MethodError> {
+        self.server()?.raft.fresh(Consistency::Default).await?;
+        Ok(())
+    }
+
+    /// Counts the servers that a client agent knows; `None` on a server.
+    pub fn known_servers(&self) -> Option<usize> {
+        self.remote().map(Remote::known)
+    }
+
+    /// Gives the local datacenter.
+    pub fn datacenter(&self) -> &Datacenter {
+        &self.config.datacenter
+    }
+
+    /// Lists the known datacenters, the local one first and then the nearest.
+    ///
+    /// # Errors
+    /// This is a client agent.
+    pub fn datacenters(&self) -> Result<Vec<Datacenter>, MethodError> {
+        Ok(self.server()?.datacenters())
+    }
+
+    /// Gives the leader's address; `None` while there is no leader.
+    ///
+    /// # Errors
+    /// This is a client agent.
+    pub fn leader(&self) -> Result<Option<SocketAddr>, MethodError> {
+        Ok(self.server()?.raft.status().leader_address)
+    }
+
+    /// Restricts writes to the kinds of operation up to `kind`, which all servers can apply.
+    pub fn write_up_to(&self, kind: u16) {
+        if let Role::Server(server) = &self.role {
+            server.newest_kind.store(kind, Ordering::Relaxed);
+        }
+    }
+
+    /// Gives the memory limit of a server's catalog. It has no effect on a client agent.
+    pub fn capacity(&self) -> &Arc<Capacity> {
+        &self.capacity
+    }
+
+    /// Gives the time that a long poll waits: within the bounds, plus jitter.
+    pub fn wait(&self, context: &RequestContext) -> Duration {
+        self.config.jittered_wait(context)
+    }
+}
+
+async fn forward_read<M: Read>(
+    remote: &Remote,
+    context: &RequestContext,
+    method: &M,
+    request: &[u8],
+) -> Result<(RowSource, ReadMeta), MethodError> {
+    if method.consul_cannot_select() && remote.asks_consul() {
+        let (state, meta) = remote.excerpt(context, Excerpt::All).await?;
+        return Ok((RowSource::State(Arc::new(state)), meta));
+    }
+    let octets = remote.read(context, M::METHOD, request).await?;
+    let meta = decode::<QueryMeta<'_>>(&octets)?.into();
+    Ok((RowSource::Forwarded(octets), meta))
+}

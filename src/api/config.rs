@@ -1,0 +1,40 @@
+//! Settings of the API.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use rand::RngExt;
+
+use crate::types::{Datacenter, RequestContext};
+
+/// The place of this agent, and the bounds of long polls.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// The local datacenter.
+    pub datacenter: Datacenter,
+    /// This server's address for peers (port 8300).
+    pub address: SocketAddr,
+    /// Wait of a blocking read that names none, or zero. Default 300 s (`default_query_time`).
+    pub wait_default: Duration,
+    /// Longest wait of a blocking read. Default 600 s (`max_query_time`).
+    pub wait_max: Duration,
+}
+
+impl Config {
+    /// Gives the wait that a long poll asks for, within the bounds.
+    pub(super) fn wait(&self, context: &RequestContext) -> Duration {
+        let asked = context.wait.filter(|wait| !wait.is_zero());
+        asked.unwrap_or(self.wait_default).min(self.wait_max)
+    }
+
+    /// Adds up to a sixteenth to the wait, so that clients with equal waits do not return together.
+    pub(super) fn jittered_wait(&self, context: &RequestContext) -> Duration {
+        let wait = self.wait(context);
+        wait + (wait / 16).mul_f64(rand::rng().random())
+    }
+
+    /// Gives the datacenter that a request is for.
+    pub(super) fn datacenter_of<'a>(&'a self, context: &'a RequestContext) -> &'a Datacenter {
+        context.datacenter.as_ref().unwrap_or(&self.datacenter)
+    }
+}

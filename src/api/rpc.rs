@@ -1,0 +1,124 @@
+//! Serves methods on the agent RPC: decodes a call, takes it the one way in, and encodes the answer.
+
+use std::sync::Arc;
+
+use super::answer::RowIter;
+use super::call::Api;
+use super::error::MethodError;
+use super::method::{Lookup, Read, Write};
+use super::server::ReadMeta;
+use super::turns::Turns;
+use super::wire::{self, Decode, Encode, Fields as _, Header, QueryMeta, encode};
+use crate::gossip::membership::Membership;
+use crate::msgpack::Writer;
+use crate::rpc::{Answered, Call, Fault, Pending};
+use crate::types::RequestContext;
+
+/// A method in the list: its name, and the function that serves it.
+pub(super) type Method = (
+    &'static str,
+    for<'a> fn(&'a Methods, Call<'a>) -> Pending<'a, Answered>,
+);
+
+/// The methods of one server, as a service of the agent RPC.
+#[derive(Clone, Debug)]
+pub struct Methods {
+    pub(super) api: Api,
+    pub(super) membership: Membership,
+    turns: Turns,
+}
+
+impl Methods {
+    /// Serves `api`, and the events and keys of these pools.
+    pub fn new(api: Api, membership: Membership) -> Self {
+        Self {
+            api,
+            membership,
+            turns: Turns::default(),
+        }
+    }
+
+    /// Reads the context of a call, which must name its datacenter. That error comes before all
+    /// others, since agents take it for a name that does not exist.
+    pub(super) fn context(&self, call: Call<'_>) -> Result<RequestContext, Fault> {
+        let context = decode::<Header<'_>>(call)?.into_context(call.peer);
+        if context.datacenter.is_none() {
+            return Err(MethodError::NoPathToDatacenter.into());
+        }
+        self.api.route(&context)?;
+        Ok(context)
+    }
+}
+
+/// Lists a read.
+pub(super) const fn read<M: Read>() -> Method {
+    (M::METHOD, |methods, call| {
+        Box::pin(async move {
+            let context = methods.context(call)?;
+            let answer = methods.api.read::<M>(&context, &decode(call)?);
+            let answer = answer.await?;
+            let meta = answer.meta;
+            Ok(answer
+                .encode(&methods.turns, move |rows| encode_answer(meta, rows))
+                .await?)
+        })
+    })
+}
+
+/// Lists a write.
+pub(super) const fn write<M: Write>() -> Method {
+    (M::METHOD, |methods, call| {
+        Box::pin(async move {
+            let context = methods.context(call)?;
+            let method = M::new(decode(call)?)?;
+            Ok(encode(&methods.api.write(&context, method).await?))
+        })
+    })
+}
+
+/// Lists a lookup.
+pub(super) const fn lookup<M: Lookup>() -> Method {
+    (M::METHOD, |methods, call| {
+        Box::pin(async move { Ok(encode(&methods.api.look_up::<M>(token(call)).await?)) })
+    })
+}
+
+/// Gives the token of a call whose request need not have a header.
+pub(super) fn token(call: Call<'_>) -> Option<Arc<str>> {
+    decode::<Header<'_>>(call)
+        .ok()?
+        .into_context(call.peer)
+        .token
+}
+
+/// Decodes the request of a call. After a failure its stream ends.
+pub(super) fn decode<'a, T: Decode<'a>>(call: Call<'a>) -> Result<T, Fault> {
+    wire::decode(call.body).map_err(|error| Fault::Call(error.to_string()))
+}
+
+/// Writes one map with sorted keys: the fields of `meta`, and the rows among them.
+fn encode_answer<M: Read>(meta: ReadMeta, rows: RowIter<'_, M>) -> Vec<u8> {
+    let (meta, mut fields, mut out) = (QueryMeta::from(meta), Vec::new(), Vec::new());
+    meta.give(&mut fields);
+    let (before, after) = fields.split_at(fields.partition_point(|(key, _)| *key < M::FIELD));
+    let mut writer = Writer::old(&mut out);
+    writer.map(fields.len() + 1);
+    wire::record::write_pairs(before, &mut writer);
+    writer.text(M::FIELD);
+
+    let (start, mut count) = (out.len(), 0);
+    for row in rows {
+        row.write(&mut Writer::old(&mut out));
+        count += 1;
+    }
+    // The length of a list stands before it, but is known only now. Go writes no rows as nil.
+    let mut head = Vec::new();
+    if count == 0 {
+        Writer::old(&mut head).nil();
+    } else if M::LIST {
+        Writer::old(&mut head).array(count);
+    }
+    out.splice(start..start, head);
+    wire::record::write_pairs(after, &mut Writer::old(&mut out));
+    out
+}

@@ -1,0 +1,181 @@
+//! Carries out calls on a server: waits for freshness and for changes, and commits commands.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
+use std::task::Poll;
+use std::time::Duration;
+
+use rand::RngExt;
+
+use super::capacity::Capacity;
+use super::config::Config;
+use super::error::MethodError;
+use super::pending::PendingLocations;
+use super::wire::QueryMeta;
+use crate::catalog::{Command, Operation, Outcome, Reader, State, WatchKey, Watcher};
+use crate::clock;
+use crate::gossip::membership::Membership;
+use crate::gossip::pool::Pool;
+use crate::raft::{FreshError, Raft};
+use crate::types::{Consistency, Index, RequestContext};
+
+/// What is said of the last contact where there was none: the longest time that agents can read.
+const NEVER: Duration = Duration::from_nanos(i64::MAX.unsigned_abs());
+
+/// Longest wait of a read whose index is beyond the newest one.
+pub(super) const AHEAD_WAIT: Duration = Duration::from_secs(1);
+
+/// The parts of a server that methods work with.
+#[derive(Clone, Debug)]
+pub(crate) struct Server {
+    pub(super) config: Arc<Config>,
+    pub(super) reader: Reader,
+    pub(super) raft: Raft,
+    /// `None` where the API runs without gossip.
+    pub(super) membership: Option<Membership>,
+    pub(super) capacity: Arc<Capacity>,
+    /// Newest kind of operation that all servers can apply.
+    pub(super) newest_kind: Arc<AtomicU16>,
+    pub(super) pending: Arc<PendingLocations>,
+}
+
+/// The index of an answer, and how fresh it is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReadMeta {
+    /// Last index that changed what the read can see; at least 1.
+    pub index: Index,
+    /// Whether the server knew a leader.
+    pub known_leader: bool,
+    /// Time since the server last heard from the leader; zero on the leader.
+    pub last_contact: Duration,
+}
+
+impl Server {
+    /// Gives the WAN pool, if this server is in one.
+    pub(super) fn wan(&self) -> Option<&Pool> {
+        self.membership.as_ref()?.wan.as_ref()
+    }
+
+    /// Gives the state once the index of `scopes` is above `context.index`, or the wait is over.
+    ///
+    /// An index beyond the newest one is from before the state was made anew. That is answered at the
+    /// next change or after a second, so that its client begins again.
+    pub(super) async fn long_poll(
+        &self,
+        context: &RequestContext,
+        scopes: &[WatchKey],
+    ) -> Result<(Arc<State>, ReadMeta), FreshError> {
+        let mut meta = self.refresh(context.consistency).await?;
+        let (begin, wait) = (clock::now(), self.config.jittered_wait(context));
+        let mut seen = context.index.filter(|index| *index > Index::ZERO);
+        loop {
+            // Register before loading the state, so that no change falls between.
+            let watched = scopes.iter().filter(|_| seen.is_some());
+            let mut watchers: Vec<_> = watched.map(|scope| self.reader.watch(scope)).collect();
+            let state = self.reader.state();
+            let indexes = scopes.iter().map(|scope| state.index_of(scope));
+            let index = indexes.max().unwrap_or(Index(1));
+            let Some(last) = seen.filter(|last| index <= *last) else {
+                return Ok((state, ReadMeta { index, ..meta }));
+            };
+            // Release the state while waiting, or a long poll keeps an old version in memory.
+            drop(state);
+            let is_ahead = || last > self.reader.applied().max(Index(1));
+            let was_ahead = is_ahead();
+            let limit = if was_ahead { AHEAD_WAIT } else { wait };
+            let deadline = begin + wait.min(limit);
+            let changed = tokio::time::timeout_at(deadline, any_changed(&mut watchers)).await;
+            // A server that was only behind may have caught up meanwhile: it waits on.
+            let is_over = if was_ahead {
+                is_ahead()
+            } else {
+                changed.is_err()
+            };
+            if is_over {
+                // An answer after a long wait must be as fresh as an immediate one.
+                meta = self.refresh(context.consistency).await?;
+                seen = None;
+            }
+        }
+    }
+
+    /// Applies `operations` atomically. Once this returns, this server's DNS and HTTP show them.
+    pub(super) async fn commit(
+        &self,
+        context: &RequestContext,
+        mut operations: Vec<Operation>,
+    ) -> Result<Index, MethodError> {
+        // A server stops at a command that it cannot read.
+        let newest = self.newest_kind.load(Ordering::Relaxed);
+        operations.retain(|operation| !operation.is_beyond(newest));
+        for operation in &mut operations {
+            operation.reduce_to(newest);
+        }
+        let command = Command {
+            request: rand::rng().random(),
+            operations,
+        };
+        let entering = self.capacity.admit(&self.reader, &command.operations)?;
+        match self.raft.propose_with(context, command, entering).await? {
+            Outcome::Applied { index } => Ok(index),
+            Outcome::Refused(refusal) => Err(refusal.into()),
+        }
+    }
+
+    /// Waits until this server's state is as fresh as `consistency` demands.
+    async fn refresh(&self, consistency: Consistency) -> Result<ReadMeta, FreshError> {
+        let mut meta = ReadMeta {
+            index: Index(1),
+            known_leader: true,
+            last_contact: Duration::ZERO,
+        };
+        let status = self.raft.status();
+        if consistency != Consistency::Stale {
+            self.raft.fresh(consistency).await?;
+        } else if status.has_state(self.raft.id()) {
+            meta.known_leader = status.leader.is_some();
+            meta.last_contact = status.last_contact(clock::now()).unwrap_or(NEVER);
+        } else {
+            // An empty state that the cluster never had is not even stale.
+            self.raft.fresh(Consistency::Default).await?;
+        }
+        Ok(meta)
+    }
+}
+
+impl From<QueryMeta<'_>> for ReadMeta {
+    fn from(meta: QueryMeta<'_>) -> Self {
+        Self {
+            // Clients take 0 for "no index" and would never block.
+            index: Index(meta.index.max(1)),
+            known_leader: meta.known_leader,
+            last_contact: Duration::from_nanos(meta.last_contact.try_into().unwrap_or(0)),
+        }
+    }
+}
+
+impl From<ReadMeta> for QueryMeta<'_> {
+    fn from(meta: ReadMeta) -> Self {
+        Self {
+            index: meta.index.0,
+            known_leader: meta.known_leader,
+            last_contact: meta.last_contact.as_nanos().try_into().unwrap_or(i64::MAX),
+            ..Self::default()
+        }
+    }
+}
+
+/// Waits until one of the watchers sees a change.
+async fn any_changed(watchers: &mut [Watcher]) {
+    let changes = watchers.iter_mut();
+    let mut changes: Vec<_> = changes.map(|watcher| Box::pin(watcher.changed())).collect();
+    std::future::poll_fn(|context| {
+        for change in &mut changes {
+            if change.as_mut().poll(context).is_ready() {
+                return Poll::Ready(());
+            }
+        }
+        Poll::Pending
+    })
+    .await;
+}

@@ -1,0 +1,70 @@
+//! The parts of the agent that handlers can reach.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+use super::counts::Counts;
+use super::{body, refusals};
+use crate::api::Api;
+use crate::api::turns::Turns;
+use crate::clients::Clients;
+use crate::control::Control;
+use crate::dns::Explainer;
+use crate::events::Events;
+use crate::gossip::membership::Membership;
+use crate::local::Local;
+use crate::metrics::Metrics;
+
+/// What every handler can reach.
+pub(crate) struct App {
+    /// Shared state.
+    pub(crate) api: Api,
+    /// Services and checks of this node.
+    pub(crate) local: Local,
+    /// The agent.
+    pub(crate) control: Arc<dyn Control>,
+    /// Explains the answers of DNS.
+    pub(crate) explainer: Option<Explainer>,
+    /// The pools of this agent.
+    pub(crate) membership: Option<Membership>,
+    /// Events for this agent.
+    pub(crate) events: Events,
+    /// Figures.
+    pub(crate) counts: Counts,
+    /// All figures of the agent.
+    pub(crate) metrics: Metrics,
+    /// Positive if Prometheus may read them.
+    pub(crate) prometheus_retention: Duration,
+    /// Bounds of bodies.
+    pub(crate) bounds: body::Bounds,
+    /// Memory of bodies.
+    pub(crate) bodies: body::Budget,
+    /// Who listens to the log.
+    pub(crate) listeners: Arc<Clients>,
+    /// Turns for writing large answers, each of which takes a thread and much memory.
+    pub(crate) turns: Turns,
+    /// Registrations and reports that were refused lately.
+    pub(crate) refusals: refusals::Refusals,
+    pub(crate) stopping: CancellationToken,
+}
+
+/// The state that axum hands to handlers.
+pub(crate) type Shared = Arc<App>;
+
+/// Counts a waiting read for as long as it lives, also when its client goes away.
+pub(crate) struct Blocked<'a>(&'a Counts);
+
+impl<'a> Blocked<'a> {
+    pub(crate) fn new(counts: &'a Counts) -> Self {
+        counts.blocked.inc();
+        Self(counts)
+    }
+}
+
+impl Drop for Blocked<'_> {
+    fn drop(&mut self) {
+        self.0.blocked.dec();
+    }
+}

@@ -1,0 +1,256 @@
+//! Serves the reads of the API: makes requests of queries, and JSON with index headers of rows.
+
+use axum::extract::{FromRequestParts, State};
+use axum::http::request::Parts;
+use axum::response::Response;
+
+use super::app::{Blocked, Shared};
+use super::error::ApiError;
+use super::extract::{Tail, Token};
+use super::json::{self, Json};
+use super::query::Query;
+use super::reply;
+use crate::api::wire::{
+    DatacenterRequest, Map, NodeRequest, QueryOptions, QuerySource, ServiceRequest,
+};
+use crate::api::{HealthFilter, Lookup, Read, RowIter};
+use crate::types::{Consistency, Index, RequestContext};
+
+/// The name for the asked agent's own node in `?near=`.
+const OWN_NODE: &str = "_agent";
+
+/// A GET of the replicated state.
+pub(crate) struct Get {
+    app: Shared,
+    context: RequestContext,
+    pub(crate) query: Query,
+    tail: String,
+    /// Whether the answer says that it comes from a cache.
+    cached: bool,
+}
+
+impl FromRequestParts<Shared> for Get {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, app: &Shared) -> Result<Self, ApiError> {
+        Ok(Self {
+            context: RequestContext::from_request_parts(parts, app).await?,
+            query: Query::from_request_parts(parts, app).await?,
+            tail: Tail::from_request_parts(parts, app).await?.0,
+            app: app.clone(),
+            cached: false,
+        })
+    }
+}
+
+impl Get {
+    /// Takes `?cached`. The answer is always fresh: a server's memory is a cache that has everything.
+    pub(crate) fn cacheable(self) -> Result<Self, ApiError> {
+        let cached = self.query.has("cached");
+        if cached && self.context.consistency == Consistency::Consistent {
+            return Err(ApiError::bad_request(
+                "Cannot specify ?cached with ?consistent, conflicting semantics.",
+            ));
+        }
+        Ok(Self { cached, ..self })
+    }
+
+    /// Gives the rest of the path, which must name `what`.
+    pub(crate) fn tail(&self, what: &str) -> Result<&str, ApiError> {
+        if self.tail.is_empty() {
+            return Err(ApiError::bad_request(format!("Missing {what}")));
+        }
+        Ok(&self.tail)
+    }
+
+    /// Makes a request about the whole datacenter.
+    pub(crate) fn datacenter(&self) -> Result<DatacenterRequest<'_>, ApiError> {
+        let all = self.selectors()?;
+        Ok(DatacenterRequest {
+            node_meta: all.node_meta,
+            source: all.source,
+            options: all.options,
+            ..DatacenterRequest::default()
+        })
+    }
+
+    /// Makes a request about the node in the path.
+    pub(crate) fn node(&self) -> Result<NodeRequest<'_>, ApiError> {
+        Ok(NodeRequest {
+            options: self.selectors()?.options,
+            node: self.tail("node name")?.into(),
+            ..NodeRequest::default()
+        })
+    }
+
+    /// Makes a request about the service in the path.
+    pub(crate) fn service(&self) -> Result<ServiceRequest<'_>, ApiError> {
+        Ok(ServiceRequest {
+            service_name: self.tail("service name")?.into(),
+            ..self.selectors()?
+        })
+    }
+
+    /// Answers with the rows of a read.
+    pub(crate) fn answer<'a, M: Read>(
+        &'a self,
+        request: &M::Request<'_>,
+    ) -> impl Future<Output = Result<Response, ApiError>> + use<'a, M> {
+        self.answer_with::<M>(request, |mut rows| {
+            if M::LIST {
+                json::list(rows)
+            } else {
+                json::to_vec(&rows.next())
+            }
+        })
+    }
+
+    /// Answers with the body that `encoder` makes of the rows. A long poll ends when the agent stops.
+    pub(crate) fn answer_with<'a, M: Read>(
+        &'a self,
+        request: &M::Request<'_>,
+        encoder: fn(RowIter<'_, M>) -> serde_json::Result<Vec<u8>>,
+    ) -> impl Future<Output = Result<Response, ApiError>> + use<'a, M> {
+        let (app, context) = (&self.app, &self.context);
+        let read = app.api.read::<M>(context, request);
+        async move {
+            let waits = context.index.is_some_and(|index| index > Index::ZERO);
+            let blocked = waits.then(|| Blocked::new(&app.counts));
+            let Some(answer) = app.stopping.run_until_cancelled(read).await else {
+                return Err(ApiError::internal("agent is stopping")
+                    .retry()
+                    .close()
+                    .indexed());
+            };
+            drop(blocked);
+            let answer = answer.map_err(ApiError::of_read)?;
+            let meta = answer.meta;
+            let body = answer
+                .encode(&app.turns, encoder)
+                .await
+                .map_err(ApiError::of_read)?;
+            let mut response = json::body_response(body?);
+            reply::mark(response.headers_mut(), meta, context.consistency);
+            if self.cached {
+                reply::mark_cached(response.headers_mut(), meta.last_contact);
+            }
+            Ok(response)
+        }
+    }
+
+    fn selectors(&self) -> Result<ServiceRequest<'_>, ApiError> {
+        let datacenter = self
+            .context
+            .datacenter
+            .as_ref()
+            .unwrap_or(self.app.api.datacenter());
+        selectors(
+            &self.query,
+            self.app.local.node_name().as_str(),
+            datacenter.as_str(),
+        )
+    }
+}
+
+/// Serves a lookup. Its answer has no index.
+pub(crate) async fn look_up<M: Lookup>(
+    State(app): State<Shared>,
+    Token(token): Token,
+) -> Result<Json<M::Reply>, ApiError> {
+    Ok(Json(app.api.look_up::<M>(token).await?))
+}
+
+/// Reads `tag`, `node-meta`, `passing`, `filter` and `near`.
+fn selectors<'a>(
+    query: &'a Query,
+    own_node: &'a str,
+    datacenter: &'a str,
+) -> Result<ServiceRequest<'a>, ApiError> {
+    let tags: Vec<_> = query
+        .all("tag")
+        .filter(|tag| !tag.is_empty())
+        .map(Into::into)
+        .collect();
+    let pairs = query
+        .all("node-meta")
+        .map(|text| text.split_once(':').unwrap_or((text, "")));
+    let near = query.get("near").unwrap_or_default();
+    let passing = query.switch("passing")?;
+    let health = if passing {
+        HealthFilter::Passing
+    } else {
+        HealthFilter::All
+    };
+    Ok(ServiceRequest {
+        tag_filter: !tags.is_empty(),
+        service_tags: Some(tags),
+        node_meta: Some(Map(pairs
+            .map(|(key, value)| (key.into(), value.into()))
+            .collect())),
+        source: QuerySource {
+            datacenter: datacenter.into(),
+            node: if near == OWN_NODE { own_node } else { near }.into(),
+            ..QuerySource::default()
+        },
+        health_filter: health as i64,
+        // Only `?passing` leaves out the instances of doubted nodes.
+        doubted: !passing,
+        options: QueryOptions {
+            filter: query.get("filter").unwrap_or_default().into(),
+            ..QueryOptions::default()
+        },
+        ..ServiceRequest::default()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::methods::catalog::ServiceNodes;
+
+    fn request(text: &str) -> Result<ServiceRequest<'static>, ApiError> {
+        selectors(Box::leak(Box::new(Query::parse(text)?)), "own", "dc1")
+    }
+
+    #[test]
+    fn repeated_conditions_are_kept() {
+        let request = request("tag=a&tag=b&node-meta=rack:1:2&node-meta=ssd&near=x").unwrap();
+        assert_eq!(request.service_tags.unwrap(), ["a", "b"]);
+        let pairs = [("rack", "1:2"), ("ssd", "")].map(|(key, value)| (key.into(), value.into()));
+        assert_eq!(request.node_meta.unwrap().0, pairs);
+    }
+
+    #[test]
+    fn near_may_name_the_own_node() {
+        assert_eq!(request("near=x").unwrap().source.node, "x");
+        assert_eq!(request("near=_agent").unwrap().source.node, "own");
+    }
+
+    #[test]
+    fn a_filter_is_carried_out_or_refused() {
+        let validate = |text| {
+            ServiceNodes::new(&ServiceRequest {
+                service_name: "web".into(),
+                ..request(text).unwrap()
+            })
+        };
+        assert!(validate("filter=").is_ok() && validate("filter=Node%20==%20a").is_ok());
+        assert_eq!(
+            request("filter=Node%20==%20a").unwrap().options.filter,
+            "Node == a"
+        );
+        let error = ApiError::of_read(validate("filter=%20").unwrap_err());
+        assert_eq!(error.status().as_u16(), 400);
+    }
+
+    #[test]
+    fn passing_is_a_switch() {
+        let health = |text| HealthFilter::numbered(request(text).unwrap().health_filter);
+        assert_eq!(health("passing"), HealthFilter::Passing);
+        assert_eq!(health("passing=0"), HealthFilter::All);
+        assert_eq!(
+            request("passing=x").unwrap_err().text(),
+            "Invalid value for ?passing"
+        );
+    }
+}
