@@ -13,9 +13,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput};
-use herald::catalog::index::{ServiceView, Slot};
-use herald::catalog::{Reader, State, Writer, open_server, snapshot};
 use herald::clock;
+use herald::store::catalog::index::{ServiceView, Slot};
+use herald::store::catalog::{Reader, State, Writer, open_server, snapshot};
 use herald::types::Status;
 
 use support::Spread;

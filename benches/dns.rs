@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use criterion::{BenchmarkId, Criterion, Throughput};
-use herald::catalog::{Reader, Writer, open_server};
 use herald::clock;
 use herald::dns::{
     Freshness, Handler, Options, Received, Reply, Responder, Settings, Sources, Transport,
 };
+use herald::store::catalog::{Reader, Writer, open_server};
 use herald::types::Status;
 
 use support::Spread;

@@ -8,8 +8,8 @@ use std::hint::black_box;
 use std::sync::Arc;
 
 use criterion::{Criterion, Throughput};
-use herald::catalog::{State, open_server};
 use herald::filter::{Filter, HealthRow, RowKind};
+use herald::store::catalog::{State, open_server};
 use herald::types::Datacenter;
 
 #[global_allocator]

@@ -6,7 +6,6 @@
 pub mod activation;
 pub mod agent;
 pub mod api;
-pub mod catalog;
 pub mod cli;
 pub mod client;
 pub mod clients;
@@ -26,5 +25,6 @@ pub mod metrics;
 pub mod msgpack;
 pub mod raft;
 pub mod rpc;
+pub mod store;
 pub mod task;
 pub mod types;

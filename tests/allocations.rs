@@ -16,13 +16,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use herald::catalog::{Command, Operation, Registration, open_server};
 use herald::dns::{
     self, Config, Freshness, Handler, Options, Received, Reply, Responder, Settings, Sources,
     StaticZones,
 };
 use herald::filter::{Filter, HealthRow, RowKind};
 use herald::metrics::Metrics;
+use herald::store::catalog::{Command, Operation, Registration, open_server};
 use herald::task::Tasks;
 use herald::types::{Address, Meta, Node, Service, Weights};
 use prometheus_client::metrics::counter::Counter;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use herald::catalog::{Command, Operation, Registration, Writer, open_server};
 use herald::dns::explain::{Explanation, InstanceReport, Question};
 use herald::dns::{Explainer, Freshness, Options, Settings, Sources, StaticZones};
+use herald::store::catalog::{Command, Operation, Registration, Writer, open_server};
 use herald::types::{
     Address, Check, CheckType, Meta, NODE_MAINTENANCE, Node, SERVICE_MAINTENANCE, Service, Status,
     Weights,

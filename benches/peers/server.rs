@@ -19,13 +19,13 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use arc_swap::ArcSwap;
-use herald::catalog::{Command, Operation, Reader, Registration, Writer, open_server};
 use herald::clock::monotonic;
 use herald::dns::{
     self, Config, Freshness, Handle, Handler, Options, Received, Reply, Responder, Settings,
     Sources, StaticZones,
 };
 use herald::metrics::Metrics;
+use herald::store::catalog::{Command, Operation, Reader, Registration, Writer, open_server};
 use herald::task::Tasks;
 use herald::types::{Address, Meta, Node, Service, Status, Weights};
 use prometheus_client::metrics::counter::Counter;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use criterion::Criterion;
-use herald::catalog::{Command, Operation, Registration, Writer};
+use herald::store::catalog::{Command, Operation, Registration, Writer};
 use herald::types::{
     Address, Check, CheckType, Index, Meta, Node, NodeName, Service, ServiceName, Status, Weights,
 };

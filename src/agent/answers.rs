@@ -8,9 +8,10 @@ use prometheus_client::metrics::counter::Counter;
 use super::StartError;
 use super::reload::Answers;
 use crate::config::Config;
+use crate::dns;
 use crate::metrics::Metrics;
+use crate::store::catalog;
 use crate::task::Tasks;
-use crate::{catalog, dns};
 
 /// DNS as the other parts see it.
 pub(super) struct Started {

@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use crate::api::{Api, Servers, Views};
-use crate::catalog::{Reader, open_client};
 use crate::config::Config;
 use crate::dns::Freshness;
 use crate::gossip::membership::Membership;
@@ -13,6 +12,7 @@ use crate::gossip::pool::Pool;
 use crate::gossip::tags::{Server, is_foreign_server};
 use crate::local::Local;
 use crate::metrics::Metrics;
+use crate::store::catalog::{Reader, open_client};
 use crate::task::Tasks;
 use crate::types::{Datacenter, Member, MemberStatus};
 

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use super::VERSION;
 use super::keyring_file::{self, KeyringFileError};
-use crate::catalog::Operation;
 use crate::config::{self, Config, Gossip, Identity};
 use crate::gossip::admission::{self, Admission};
 use crate::gossip::keyring::Keyring;
@@ -17,6 +16,7 @@ use crate::gossip::swim::Name;
 use crate::gossip::tags;
 use crate::gossip::wire;
 use crate::metrics::Metrics;
+use crate::store::catalog::Operation;
 use crate::task::Tasks;
 
 /// Streams that a pool serves at a time.

@@ -9,7 +9,6 @@ use tokio::sync::watch;
 
 use super::leave::Seat;
 use crate::api::Api;
-use crate::catalog::Reader;
 use crate::clock;
 use crate::config::Config;
 use crate::dns::Freshness;
@@ -18,6 +17,7 @@ use crate::gossip::tags;
 use crate::leader::{self, OwnServer};
 use crate::raft::{Peers, Raft, ServerId, Status};
 use crate::rpc;
+use crate::store::catalog::Reader;
 use crate::task::Tasks;
 use crate::types::{Datacenter, MemberStatus};
 

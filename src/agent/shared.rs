@@ -7,7 +7,8 @@ use crate::api::{Api, LOCATIONS_PERIOD};
 use crate::config::Config;
 use crate::gossip::membership::Membership;
 use crate::metrics::Metrics;
-use crate::{catalog, dns, leader, raft};
+use crate::store::catalog;
+use crate::{dns, leader, raft};
 
 /// The way to shared state, and DNS, which answers from it.
 pub(super) struct Opened {

@@ -15,10 +15,10 @@ use super::method::{Lookup, Read, Write};
 use super::server::{ReadMeta, Server};
 use super::views::{self, Views};
 use super::wire::{QueryMeta, decode, encode};
-use crate::catalog::{Operation, Reader, Writer};
 use crate::gossip::membership::Membership;
 use crate::metrics::Metrics;
 use crate::raft::Raft;
+use crate::store::catalog::{Operation, Reader, Writer};
 use crate::task::Tasks;
 use crate::types::{Consistency, Datacenter, RequestContext};
 

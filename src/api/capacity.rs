@@ -8,8 +8,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use crate::catalog::{Operation, Reader, Registration, State};
 use crate::metrics::Metrics;
+use crate::store::catalog::{Operation, Reader, Registration, State};
 use crate::types::{Check, NODE_MAINTENANCE, SERVICE_MAINTENANCE};
 
 /// The catalog has no room for a new entry. Nothing changed; the same write succeeds once others
@@ -166,7 +166,7 @@ fn is_maintenance(check: &Check) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::open_server;
+    use crate::store::catalog::open_server;
     use crate::types::{Address, Index, Meta, Node};
 
     fn operation() -> Operation {
@@ -203,7 +203,7 @@ mod tests {
     #[test]
     fn updates_under_way_take_no_room() {
         let (mut writer, reader) = open_server();
-        let command = crate::catalog::Command {
+        let command = crate::store::catalog::Command {
             request: 0,
             operations: vec![operation()],
         };

@@ -10,7 +10,7 @@ use super::call::{Api, Role};
 use super::error::MethodError;
 use super::forward::Excerpt;
 use super::methods::register::{Deregister, Register, rights_to_deregister, rights_to_register};
-use crate::catalog::{Deregistration, Operation, State};
+use crate::store::catalog::{Deregistration, Operation, State};
 use crate::types::{Index, NodeId, NodeName, RequestContext};
 
 /// Calls that are under way at a time.

@@ -6,9 +6,9 @@ use super::authorize::Denial;
 use super::capacity::FullError;
 use super::turns::TurnError;
 use super::wire::DecodeError;
-use crate::catalog::Refusal;
 use crate::raft::{FreshError, ProposeError};
 use crate::rpc::{CallError, CallerError, Fault};
+use crate::store::catalog::Refusal;
 
 /// Prefix that each hop puts before the error of the next one.
 pub(super) const HOP: &str = "rpc error making call: ";

@@ -86,7 +86,7 @@ mod tests {
 
     use super::*;
     use crate::api::wire::{Encode as _, NodeService, RegisterRequest};
-    use crate::catalog::Registration;
+    use crate::store::catalog::Registration;
     use crate::types::{Address, Meta, Node, Service, Weights};
 
     fn registration(extras: &ServiceExtras) -> Registration {

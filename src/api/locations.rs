@@ -11,10 +11,10 @@ use super::methods::coordinate::Update;
 use super::pending::PendingLocations;
 use super::server::Server;
 use super::{Api, MethodError};
-use crate::catalog::{Location, Operation};
 use crate::clock;
 use crate::gossip::pool::Pool;
 use crate::metrics::Metrics;
+use crate::store::catalog::{Location, Operation};
 use crate::task::Tasks;
 use crate::types::{Coordinate, NodeName, RequestContext};
 
@@ -143,8 +143,8 @@ mod tests {
     use crate::api::Config;
     use crate::api::ProposeError;
     use crate::api::pending::{COMMAND_MAX, NODES_MAX};
-    use crate::catalog::{Registration, WatchKey, open_server};
     use crate::raft;
+    use crate::store::catalog::{Registration, WatchKey, open_server};
     use crate::types::{Address, Meta, Node};
 
     fn location(node: &str, place: u32) -> Location {

@@ -6,7 +6,7 @@ use super::authorize::{Grants, Right};
 use super::error::MethodError;
 use super::server::Server;
 use super::wire::{Decode, Encode};
-use crate::catalog::{State, WatchKey};
+use crate::store::catalog::{State, WatchKey};
 use crate::types::{Datacenter, RequestContext};
 
 /// A read of the replicated state, which may be a long poll. The type is the validated request.

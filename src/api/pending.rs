@@ -6,8 +6,8 @@ use std::sync::{Mutex, MutexGuard};
 
 use tokio::sync::Notify;
 
-use crate::catalog::Location;
 use crate::raft::ProposeError;
+use crate::store::catalog::Location;
 use crate::types::{Coordinate, NodeName};
 
 /// Nodes whose coordinates may wait.

@@ -12,11 +12,11 @@ use super::config::Config;
 use super::error::MethodError;
 use super::pending::PendingLocations;
 use super::wire::QueryMeta;
-use crate::catalog::{Command, Operation, Outcome, Reader, State, WatchKey, Watcher};
 use crate::clock;
 use crate::gossip::membership::Membership;
 use crate::gossip::pool::Pool;
 use crate::raft::{FreshError, Raft};
+use crate::store::catalog::{Command, Operation, Outcome, Reader, State, WatchKey, Watcher};
 use crate::types::{Consistency, Index, RequestContext};
 
 /// What is said of the last contact where there was none: the longest time that agents can read.

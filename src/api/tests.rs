@@ -10,10 +10,10 @@ use super::methods::health::ServiceNodes;
 use super::server::AHEAD_WAIT;
 use super::wire::ServiceRequest;
 use super::*;
-use crate::catalog::{Deregistration, Operation, Reader, Registration, open_server};
 use crate::clock;
 use crate::metrics::Metrics;
 use crate::raft;
+use crate::store::catalog::{Deregistration, Operation, Reader, Registration, open_server};
 use crate::task::Tasks;
 use crate::types::{
     Address, Consistency, Index, Meta, Node, RequestContext, Service, ServiceName, Weights,

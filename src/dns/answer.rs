@@ -19,9 +19,9 @@ use arc_swap::ArcSwap;
 use prometheus_client::metrics::counter::Counter;
 
 use crate::api::{Presence, Wanted};
-use crate::catalog::Reader;
-use crate::catalog::index::{NodeView, ServiceView};
-use crate::catalog::state::AddressOwner;
+use crate::store::catalog::Reader;
+use crate::store::catalog::index::{NodeView, ServiceView};
+use crate::store::catalog::state::AddressOwner;
 
 use super::behind::{Known, Lack, Leader};
 use super::cache::{Cache, View};

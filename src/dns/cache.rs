@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use arc_swap::Guard;
 
-use crate::catalog::index::Slot;
+use crate::store::catalog::index::Slot;
 
 /// Slots that share one place of the table; the table is a power of two of such places.
 const WAYS: usize = 4;

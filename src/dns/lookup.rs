@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 use std::ops::Range;
 
-use crate::catalog::index::{Eligible, Family, InstanceView, ServiceView, Subset};
+use crate::store::catalog::index::{Eligible, Family, InstanceView, ServiceView, Subset};
 use crate::types::ServiceName;
 
 use super::answer::{Context, Tools};

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use crate::catalog::index::NodeView;
+use crate::store::catalog::index::NodeView;
 
 use super::answer::{Context, Tools, Verdict};
 use super::compress::Written;

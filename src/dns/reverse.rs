@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use crate::catalog::state::AddressOwner;
+use crate::store::catalog::state::AddressOwner;
 
 use super::answer::{Context, Tools, Verdict};
 use super::compress::{Place, Written};

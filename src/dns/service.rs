@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use crate::catalog::index::InstanceView;
+use crate::store::catalog::index::InstanceView;
 
 use super::answer::{Context, Tools, Verdict, answer_address};
 use super::compress::{Place, Written};

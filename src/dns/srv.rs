@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use crate::catalog::index::{InstanceView, NodeView, Target};
+use crate::store::catalog::index::{InstanceView, NodeView, Target};
 
 use super::answer::{Context, Tools};
 use super::chain;

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use crate::catalog::State;
-use crate::catalog::index::{InstanceView, ServiceView, Subset};
+use crate::store::catalog::State;
+use crate::store::catalog::index::{InstanceView, ServiceView, Subset};
 use crate::types::{ServiceName, Status};
 
 use super::name::labels;

@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use crate::catalog::index::NodeView;
 use crate::clock;
+use crate::store::catalog::index::NodeView;
 use crate::types::is_dns_label;
 
 use super::answer::{Context, Tools, Verdict, fits_type};

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 use std::sync::Arc;
 
-use crate::catalog::{Instance, NodeEntry};
+use crate::store::catalog::{Instance, NodeEntry};
 use crate::types::{Address, Check, Datacenter, Meta, Node, Service, TaggedAddresses};
 
 use super::field::{CheckField, Field, Kind, NodeField, RowKind, ServiceField};

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 
 use super::syntax::{Condition, Expression, Operator, Selector};
 use super::*;
-use crate::catalog::{Command, Operation, Registration, State, open_server};
+use crate::store::catalog::{Command, Operation, Registration, State, open_server};
 use crate::types::{
     Address, Check, CheckType, Datacenter, Index, Meta, Node, Service, Status, TaggedAddress,
     Weights,

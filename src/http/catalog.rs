@@ -17,7 +17,7 @@ use crate::api::methods::catalog::{
 use crate::api::methods::register::{Deregister, Register};
 use crate::api::wire::ServiceRequest;
 use crate::api::{DeregistrationDraft, Excerpt, RegistrationDraft};
-use crate::catalog::Deregistration;
+use crate::store::catalog::Deregistration;
 use crate::types::{Consistency, NodeName, RequestContext, SERF_HEALTH, Status};
 
 /// Names the node whose agent has what was removed, and brings it back.

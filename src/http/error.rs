@@ -172,7 +172,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::catalog::Refusal;
+    use crate::store::catalog::Refusal;
 
     fn status_of(error: impl Into<ApiError>) -> (u16, bool) {
         let response = error.into().into_response();

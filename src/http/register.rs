@@ -206,7 +206,7 @@ mod tests {
     use super::super::arbitrary;
     use super::super::extract::{decode_body, decode_noting};
     use super::*;
-    use crate::catalog::{Deregistration, Registration};
+    use crate::store::catalog::{Deregistration, Registration};
     use crate::types::{CheckType, Status, Weights};
 
     const NAMES: &[&str] = &[

@@ -15,7 +15,7 @@ use axum::response::{IntoResponse, Response};
 
 use crate::api::Excerpt;
 use crate::api::methods::status::Leader;
-use crate::catalog::{self, Instance, NodeEntry, ServiceEntry};
+use crate::store::catalog::{self, Instance, NodeEntry, ServiceEntry};
 use crate::types::{Consistency, Member, RequestContext, Status};
 
 use super::Shared;

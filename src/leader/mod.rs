@@ -31,13 +31,13 @@ use rand::RngExt;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::catalog::{
-    Command, Deregistration, NodeEntry, Operation, Outcome, Reader, Refusal, State,
-};
 use crate::clock;
 use crate::gossip::pool::Pool;
 use crate::gossip::tags;
 use crate::raft::{Peer, ProposeError, Raft, ServerId, Status};
+use crate::store::catalog::{
+    Command, Deregistration, NodeEntry, Operation, Outcome, Reader, Refusal, State,
+};
 use crate::task::Tasks;
 use crate::types::{Datacenter, Member, MemberStatus, Node, NodeName, RequestContext};
 

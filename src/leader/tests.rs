@@ -1,10 +1,10 @@
 use std::sync::Mutex;
 
 use super::*;
-use crate::catalog;
 use crate::gossip::tags::Agent;
 use crate::metrics::Metrics;
 use crate::raft;
+use crate::store::catalog;
 use crate::types::{Address, MemberStatus, Meta, NodeId, Status};
 
 /// Longer than any test: what waits for it does not happen.

@@ -31,9 +31,9 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::catalog::{Command, Outcome, Writer};
 use crate::metrics::Metrics;
 use crate::rpc::{ConnectionHandler, Tls};
+use crate::store::catalog::{Command, Outcome, Writer};
 use crate::task::Tasks;
 use crate::types::{Consistency, Index, NodeId, RequestContext};
 

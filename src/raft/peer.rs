@@ -12,8 +12,8 @@ use openraft::raft::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::catalog::Outcome;
 use crate::rpc::Pending;
+use crate::store::catalog::Outcome;
 use crate::types::{Consistency, Index};
 
 use super::snapshots::{Image, Incoming};

@@ -19,8 +19,8 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
 
-use crate::catalog::Outcome;
 use crate::rpc::Pending;
+use crate::store::catalog::Outcome;
 use crate::types::{Consistency, Index};
 
 use super::node::Node;

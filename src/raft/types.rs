@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::catalog::Outcome;
+use crate::store::catalog::Outcome;
 use crate::types::{Index, NodeId};
 
 openraft::declare_raft_types!(

@@ -9,9 +9,10 @@ use herald::api::{self, Api};
 use herald::health::{Mechanism, Settings};
 use herald::local::{self, CheckDefinition, Limits, Local};
 use herald::metrics::Metrics;
+use herald::raft;
+use herald::store::catalog;
 use herald::task::Tasks;
 use herald::types::{Meta, NodeId, Status};
-use herald::{catalog, raft};
 use tokio::io::AsyncReadExt as _;
 
 use crate::support::eventually;

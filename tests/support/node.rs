@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use herald::api::{self, Api};
-use herald::catalog::{self, Operation, Reader};
 use herald::control::{Control, Description, LeaveError, Leaving, ReloadError, Reloading};
 use herald::gossip::serf::UserEvent;
 use herald::gossip::tags;
 use herald::log::Monitor;
 use herald::metrics::Metrics;
+use herald::store::catalog::{self, Operation, Reader};
 use herald::task::Tasks;
 use herald::types::{Member, MemberStatus, Meta, NodeId};
 use herald::{events, http, leader, local, raft};

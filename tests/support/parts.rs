@@ -11,9 +11,10 @@ use herald::gossip::membership::Membership;
 use herald::gossip::serf::UserEvent;
 use herald::log::Monitor;
 use herald::metrics::Metrics;
+use herald::store::catalog;
 use herald::task::Tasks;
 use herald::types::{Member, MemberStatus, Meta, NodeId};
-use herald::{catalog, events, http, local, raft};
+use herald::{events, http, local, raft};
 use tokio::sync::broadcast;
 
 /// A running API with an empty catalog.

@@ -1,6 +1,6 @@
 //! Registrations as they come, from HTTP or from an agent: decoded, then checked.
 
-use crate::catalog::{Deregistration, Registration, State};
+use crate::store::catalog::{Deregistration, Registration, State};
 use crate::types::{
     Address, Check, CheckDefinition, CheckType, Datacenter, Meta, NameError, Node, NodeId,
     NodeIdError, NodeName, Rest, Service, ServiceId, Status, StatusError, TaggedAddress, Weights,

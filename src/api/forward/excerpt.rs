@@ -4,8 +4,8 @@ use super::Remote;
 use crate::api::methods::{catalog, health, internal};
 use crate::api::wire::{NodeRequest, Rows, encode, read_answer};
 use crate::api::{MethodError, Read as _, ReadMeta};
-use crate::catalog::State;
-use crate::catalog::fragment::Fragment;
+use crate::store::catalog::State;
+use crate::store::catalog::fragment::Fragment;
 use crate::types::{NodeName, RequestContext};
 
 /// A part of the catalog.

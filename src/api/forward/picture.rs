@@ -11,12 +11,12 @@ use crate::api::wire::{
     ServiceRequest, encode, read_answer,
 };
 use crate::api::{MethodError, Read as _, ReadMeta};
-use crate::catalog::State;
-use crate::catalog::fragment::Fragment;
-use crate::catalog::state::AddressOwner;
 use crate::clock;
 use crate::msgpack::Reader;
 use crate::rpc::{CallError, CallerError, Pending};
+use crate::store::catalog::State;
+use crate::store::catalog::fragment::Fragment;
+use crate::store::catalog::state::AddressOwner;
 use crate::types::{Consistency, Index, NodeName, RequestContext, ServiceName};
 
 /// Time without heartbeats after a server has refused one, as earlier releases of herald do.

@@ -11,8 +11,8 @@ use crate::api::wire::{
     self, DatacenterRequest, Map, Named, Node, NodeRequest, NodeService, ServiceNode,
     ServiceRequest, Text,
 };
-use crate::catalog::{NodeEntry, State, WatchKey};
 use crate::filter::{CatalogRow, NodeRow, RowKind, ServiceRow};
+use crate::store::catalog::{NodeEntry, State, WatchKey};
 use crate::types::{Address, Datacenter};
 
 /// Lists the names of the datacenters, the nearest first.

@@ -9,7 +9,6 @@ use std::time::Duration;
 use super::Methods;
 use crate::api::wire::{Decode, Encode};
 use crate::api::{Api, Config};
-use crate::catalog::{Operation, open_server};
 use crate::gossip::admission::Open;
 use crate::gossip::membership::Membership;
 use crate::gossip::pool::{self, Pool, Scope};
@@ -19,6 +18,7 @@ use crate::metrics::Metrics;
 use crate::msgpack::{Reader, Writer};
 use crate::raft;
 use crate::rpc::{Answered, Call, Service as _};
+use crate::store::catalog::{Operation, open_server};
 use crate::task::Tasks;
 use crate::types::{Index, RequestContext};
 

@@ -5,8 +5,8 @@ use crate::api::MethodError;
 use crate::api::method::Read;
 use crate::api::selection::{HealthFilter, Selection, hides_doubted};
 use crate::api::wire::{CheckServiceNode, HealthCheck, NodeRequest, ServiceRequest, StateRequest};
-use crate::catalog::{CheckEntry, NodeEntry, State, WatchKey};
 use crate::filter::{HealthRow, RowKind, check_row};
+use crate::store::catalog::{CheckEntry, NodeEntry, State, WatchKey};
 use crate::types::{Datacenter, NodeName, Status};
 
 /// Lists the instances of a service with their nodes and checks.

@@ -3,8 +3,8 @@
 use crate::api::MethodError;
 use crate::api::selection::{Selection, find_node, instances_of};
 use crate::api::wire::{NodeRequest, ServiceRequest};
-use crate::catalog::{Instance, NodeEntry, State, WatchKey};
 use crate::filter::RowKind;
+use crate::store::catalog::{Instance, NodeEntry, State, WatchKey};
 use crate::types::{NodeName, ServiceName};
 
 /// A request for instances of one service.

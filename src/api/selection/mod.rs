@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::error::MethodError;
 use super::wire::{Map, QueryOptions, QuerySource, Text};
-use crate::catalog::{Instance, NodeEntry, State, WatchKey};
 use crate::filter::{CatalogRow, Filter, NodeRow, Row, RowKind, ServiceRow};
+use crate::store::catalog::{Instance, NodeEntry, State, WatchKey};
 use crate::types::{Datacenter, Node, NodeId, NodeName, ServiceName, Status};
 
 /// Which instances a read shows by their health. The checks of the node count like their own.

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::catalog::{Command, Location, Operation, Registration, open_server};
 use crate::filter::{RowKind, ServiceRow};
+use crate::store::catalog::{Command, Location, Operation, Registration, open_server};
 use crate::types::{Address, Check, CheckType, Coordinate, Meta, Service, Weights};
 
 /// A node with an instance of `web` with this tag, and a check on each with these states.

@@ -21,9 +21,9 @@ use super::{
     CONTACT_MAX, Config, Content, Heard, How, MethodError, Picture, Presence, Start, WantError,
     Wanted,
 };
-use crate::catalog::Reader;
 use crate::clock;
 use crate::metrics::Metrics;
+use crate::store::catalog::Reader;
 use crate::task::Tasks;
 use crate::types::{Consistency, Index, SERVERS_SERVICE};
 

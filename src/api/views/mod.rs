@@ -31,8 +31,8 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::MethodError;
-use crate::catalog::{Reader, Writer};
 use crate::metrics::Metrics;
+use crate::store::catalog::{Reader, Writer};
 use crate::task::Tasks;
 use crate::types::{NodeName, ServiceName};
 

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use super::Wanted;
 use crate::api::MethodError;
-use crate::catalog::State;
-use crate::catalog::state::AddressOwner;
 use crate::rpc::Pending;
+use crate::store::catalog::State;
+use crate::store::catalog::state::AddressOwner;
 use crate::types::{Consistency, Index, Node};
 
 /// Longest time without a word from a leader after which a server still counts as following one.

@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use tokio::sync::Notify;
 
 use super::*;
-use crate::catalog::fragment::{Fragment, Stamps};
-use crate::catalog::open_client;
-use crate::catalog::state::AddressOwner;
 use crate::clock;
 use crate::rpc::Pending;
+use crate::store::catalog::fragment::{Fragment, Stamps};
+use crate::store::catalog::open_client;
+use crate::store::catalog::state::AddressOwner;
 use crate::types::{Address, Index, Meta, Node, Service, Weights};
 
 /// Servers that have services with one instance each.
@@ -123,7 +123,7 @@ fn node() -> Node {
     }
 }
 
-fn state_of(name: &ServiceName, port: u16) -> crate::catalog::State {
+fn state_of(name: &ServiceName, port: u16) -> crate::store::catalog::State {
     let service = Service {
         id: name.as_str().parse().unwrap(),
         name: name.clone(),

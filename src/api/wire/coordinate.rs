@@ -3,8 +3,8 @@
 use serde::{Serialize, Serializer};
 
 use super::{Decode, DecodeError, Encode, QueryMeta, Text, record};
-use crate::catalog::NodeEntry;
 use crate::msgpack::{Reader, Writer};
+use crate::store::catalog::NodeEntry;
 use crate::types::Coordinate;
 
 /// The numbers of a place: as many as there are dimensions, or any other number of them, of which

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::draft::{definition, pairs};
 use super::rest::{CheckRest, ServiceRest};
 use super::{HealthCheck, Map, Node, NodeService, ServiceAddress, Text};
-use crate::catalog::fragment::{Owner, Stamps};
+use crate::store::catalog::fragment::{Owner, Stamps};
 use crate::types::{
     Address, Check, CheckDefinition, CheckType, Index, Meta, Node as NodeModel, NodeName, Service,
     TaggedAddress, TaggedAddresses, Weights,

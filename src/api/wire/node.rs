@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::rest::{CheckRest, ServiceRest};
 use super::{Map, NodeService, Text, record};
-use crate::catalog::{CheckEntry, Instance, NodeEntry};
+use crate::store::catalog::{CheckEntry, Instance, NodeEntry};
 use crate::types::{Check, CheckDefinition, Datacenter, Meta, Node as Model, NodeId, Service};
 
 record! {

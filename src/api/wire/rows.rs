@@ -5,8 +5,8 @@ use super::{
     CheckServiceNode, Decode as _, DecodeError, Fields as _, HealthCheck, Node, NodeInfo,
     NodeService, QueryMeta,
 };
-use crate::catalog::fragment::Fragment;
 use crate::msgpack::Reader;
+use crate::store::catalog::fragment::Fragment;
 use crate::types::NodeName;
 
 /// What the rows of an answer are.

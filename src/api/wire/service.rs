@@ -3,7 +3,7 @@
 use super::node::{addresses_of, filled, id_of, meta_of, texts};
 use super::rest::ServiceRest;
 use super::{HealthCheck, Map, Node, Part, Raw, Text, record};
-use crate::catalog::{Instance, NodeEntry};
+use crate::store::catalog::{Instance, NodeEntry};
 use crate::types::{Datacenter, Service};
 
 record! {

@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 
-use crate::catalog::fragment::FragmentError;
 use crate::msgpack::{ReadError, Reader, Writer};
+use crate::store::catalog::fragment::FragmentError;
 
 /// Entries of a list or map at most: some records are a hundred times as large in memory as their
 /// shortest form on the wire.

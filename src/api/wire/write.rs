@@ -2,7 +2,7 @@
 
 use super::node::{addresses_of, filled, id_of, meta_of};
 use super::{DeregisterRequest, HealthCheck, NodeService, RegisterRequest};
-use crate::catalog::{Deregistration, Registration};
+use crate::store::catalog::{Deregistration, Registration};
 use crate::types::Check;
 
 impl<'a> RegisterRequest<'a> {

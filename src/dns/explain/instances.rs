@@ -8,8 +8,8 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use crate::catalog::index::{Exclusion, Family, InstanceView, Target, eligibility};
-use crate::catalog::{CheckEntry, Instance, NodeEntry, State};
+use crate::store::catalog::index::{Exclusion, Family, InstanceView, Target, eligibility};
+use crate::store::catalog::{CheckEntry, Instance, NodeEntry, State};
 use crate::types::{CheckId, NODE_MAINTENANCE, ServiceName, Status};
 
 use super::super::encode::rtype;

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use crate::catalog::State;
-use crate::catalog::state::AddressOwner;
+use crate::store::catalog::State;
+use crate::store::catalog::state::AddressOwner;
 use crate::types::NodeName;
 
 use super::super::answer::{Context, Tools};

@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::catalog::index::{Eligible, Family, InstanceView, Sequence, Target};
+use crate::store::catalog::index::{Eligible, Family, InstanceView, Sequence, Target};
 
 use super::random::Random;
 

@@ -1,7 +1,7 @@
 //! Instances of nodes whose agents cannot be reached, which somebody doubts.
 
 use super::world::{World, ask, tags};
-use crate::catalog::Operation;
+use crate::store::catalog::Operation;
 use crate::types::{Address, Status};
 
 fn doubt(world: &mut World, node: &str, doubted: bool) {

@@ -9,11 +9,11 @@ use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::{RData, Record, RecordType};
 use prometheus_client::metrics::counter::Counter;
 
-use crate::catalog::{
-    Command, Deregistration, Operation, Outcome, Registration, Writer, open_server,
-};
 use crate::dns::{
     Freshness, Handler, Options, Received, Reply, Responder, Settings, Sources, Transport,
+};
+use crate::store::catalog::{
+    Command, Deregistration, Operation, Outcome, Registration, Writer, open_server,
 };
 use crate::types::{
     Address, Check, CheckType, Index, Meta, Node, Service, Status, TaggedAddress, Weights,

@@ -19,11 +19,11 @@ use tokio::sync::broadcast::{self, error::RecvError};
 
 use self::damping::Damping;
 use super::{Config, Members, OPERATIONS_MAX, newest_kind};
-use crate::catalog::{Command, NodeEntry, Operation, Reader};
 use crate::clock;
 use crate::gossip::pool::Pool;
 use crate::gossip::swim::{Verdict, WitnessInput};
 use crate::raft::{ProposeError, Raft};
+use crate::store::catalog::{Command, NodeEntry, Operation, Reader};
 use crate::task::Tasks;
 use crate::types::{MemberStatus, NodeName, RequestContext, SERF_HEALTH, Status};
 

@@ -6,10 +6,10 @@ use tokio::time::Instant;
 
 use super::damping::MEMORY;
 use super::*;
-use crate::catalog::{self, Registration};
 use crate::leader::fixture::{server, with};
 use crate::metrics::Metrics;
 use crate::raft;
+use crate::store::catalog::{self, Registration};
 use crate::types::{Address, Member, Meta, Node};
 
 fn name(text: &str) -> NodeName {

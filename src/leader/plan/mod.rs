@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use crate::catalog::{Deregistration, NodeEntry, Operation, Registration, State};
 use crate::gossip::tags::{self, Role, Server};
+use crate::store::catalog::{Deregistration, NodeEntry, Operation, Registration, State};
 use crate::types::{
     Address, Check, Member, MemberStatus, Meta, Node, NodeId, NodeName, SERVERS_SERVICE, Service,
 };

@@ -3,8 +3,8 @@
 //! Long, since each rule is shown with the members before and after it, and all share one leader.
 
 use super::*;
-use crate::catalog::{self, Command, Outcome, Reader, Writer};
 use crate::gossip::tags::{Agent, AgentServer};
+use crate::store::catalog::{self, Command, Outcome, Reader, Writer};
 use crate::types::{Index, Status};
 
 /// An id by its last two digits.

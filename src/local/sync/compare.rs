@@ -1,8 +1,8 @@
 //! Finds where the catalog differs from what this agent knows: anti-entropy.
 
-use crate::catalog::NodeEntry;
 use crate::local::core::Core;
 use crate::local::pending::Pending;
+use crate::store::catalog::NodeEntry;
 use crate::types::{Check, Node, SERF_HEALTH, SERVERS_SERVICE, Service};
 
 /// Everything on this node in which the catalog's `entry` is not what it should be: missing,

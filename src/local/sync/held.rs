@@ -6,10 +6,10 @@ use tokio::time::Instant;
 
 use super::pace;
 use crate::api::MethodError;
-use crate::catalog::Operation;
 use crate::clock;
 use crate::local::SyncConfig;
 use crate::local::pending::Pending;
+use crate::store::catalog::Operation;
 
 /// What was refused for want of room.
 #[derive(Debug)]

@@ -19,9 +19,9 @@ use prometheus_client::metrics::counter::Counter;
 use tokio::time::Instant;
 
 use crate::api::{Api, Excerpt, MethodError};
-use crate::catalog::Operation;
 use crate::clock;
 use crate::metrics::Metrics;
+use crate::store::catalog::Operation;
 use crate::types::{Consistency, RequestContext};
 
 use super::pending::Pending;

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::catalog::{Deregistration, Operation, Registration};
 use crate::local::pending::Pending;
 use crate::local::state::LocalState;
+use crate::store::catalog::{Deregistration, Operation, Registration};
 use crate::types::{Check, Node, Service, ServiceId};
 
 /// The operations that bring the pending entries in line with `state`. Removals come first; a

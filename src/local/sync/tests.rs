@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::*;
-use crate::catalog::{self, CheckEntry, Deregistration, Instance, Reader, Registration};
 use crate::gossip::tags;
 use crate::leader;
 use crate::local::definition::tests::{service, ttl};
 use crate::local::{self, CheckDefinition, Config, Limits, Local, Report, ServiceDefinition};
 use crate::raft;
+use crate::store::catalog::{self, CheckEntry, Deregistration, Instance, Reader, Registration};
 use crate::task::Tasks;
 use crate::types::{Address, Check, Member, MemberStatus, Meta, Node, NodeId, NodeName, Status};
 

@@ -9,11 +9,11 @@ use super::bounded::COMMANDS_MAX;
 use super::link::{Answer, LinkError};
 use super::message::{Purpose, Request, Response};
 use super::target::{Dialler, Target};
-use crate::catalog::Outcome;
 use crate::raft::peer::{AskError, Asks};
 use crate::raft::types::{Proposal, ServerId};
 use crate::raft::{FreshError, Identity, ProposeError};
 use crate::rpc::Pending;
+use crate::store::catalog::Outcome;
 use crate::types::{Consistency, Index};
 
 /// Octets of commands in one message, unless one alone has more.

@@ -17,10 +17,10 @@ use serde::{Deserialize, Serialize};
 
 use super::identity::{Challenge, Proof};
 use super::{bounded, frame, split};
-use crate::catalog::{Outcome, Refusal};
 use crate::raft::peer::Introduction;
 use crate::raft::types::{Proposal, ServerId, Types};
 use crate::raft::{FreshError, ProposeError};
+use crate::store::catalog::{Outcome, Refusal};
 use crate::types::{Consistency, Index};
 
 /// Version of these messages. A server takes in no other one.

@@ -12,7 +12,6 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::atomic::Ordering::Relaxed;
 
-use crate::catalog::Outcome;
 use crate::clock;
 use crate::raft::peer::{Answers, Failed, Introduction, Newest};
 use crate::raft::proposer;
@@ -20,6 +19,7 @@ use crate::raft::snapshots::{Image, Incoming, Kept};
 use crate::raft::types::{ServerId, Types};
 use crate::raft::{FreshError, ProposeError};
 use crate::rpc::Pending;
+use crate::store::catalog::Outcome;
 use crate::types::{Consistency, Index};
 
 use super::{Fate, Node};

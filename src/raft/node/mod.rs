@@ -29,8 +29,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::DropGuard;
 
-use crate::catalog::Outcome;
 use crate::clock;
+use crate::store::catalog::Outcome;
 use crate::types::Index;
 
 use super::Config;

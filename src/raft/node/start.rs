@@ -9,7 +9,6 @@ use openraft::{RaftMetrics, RaftNetworkFactory};
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::catalog::Writer;
 use crate::clock;
 use crate::metrics::Metrics;
 use crate::raft::peer::Asks;
@@ -18,6 +17,7 @@ use crate::raft::snapshots::Image;
 use crate::raft::state_machine::{StateMachine, Told, recover};
 use crate::raft::types::Types;
 use crate::raft::{StartError, Wires};
+use crate::store::catalog::Writer;
 use crate::task::Tasks;
 
 use super::storage::{Storage, log_error};

@@ -12,9 +12,9 @@ use prometheus_client::metrics::counter::Counter;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
-use crate::catalog::{Command, Outcome, stored};
 use crate::clock;
 use crate::metrics::Metrics;
+use crate::store::catalog::{Command, Outcome, stored};
 use crate::types::RequestContext;
 
 use super::node::{Core, Fate};

@@ -1,9 +1,9 @@
 use tokio::time::timeout;
 
 use super::*;
-use crate::catalog::{Deregistration, Operation, Reader, open_server};
 use crate::raft::status::Role;
 use crate::raft::{self, Config, Raft};
+use crate::store::catalog::{Deregistration, Operation, Reader, open_server};
 use crate::task::Tasks;
 use crate::types::{Index, NodeId};
 

@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use openraft::alias::SnapshotMetaOf;
 
-use crate::catalog::{self, State};
+use crate::store::catalog::{self, State};
 
 use super::types::Types;
 

@@ -27,9 +27,9 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use tokio::sync::{Notify, watch};
 
-use crate::catalog::State;
 use crate::clock;
 use crate::metrics::Metrics;
+use crate::store::catalog::State;
 use crate::task::Tasks;
 use crate::types::Index;
 

@@ -10,11 +10,11 @@ use openraft::alias::{EntryOf, LogIdOf, StoredMembershipOf};
 use openraft::storage::{RaftLogReader, RaftLogStorage};
 use tokio::sync::mpsc;
 
-use crate::catalog::{Command, Corrupt, State, Writer, stored};
 use crate::clock;
 use crate::raft::log_store::LogStore;
 use crate::raft::snapshots::Loaded;
 use crate::raft::types::Types;
+use crate::store::catalog::{Command, Corrupt, State, Writer, stored};
 use crate::types::Index;
 
 use super::volume::Volume;

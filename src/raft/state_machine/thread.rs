@@ -6,8 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::catalog::{Outcome, State, Writer};
 use crate::clock;
+use crate::store::catalog::{Outcome, State, Writer};
 use crate::task::Tasks;
 use crate::types::Index;
 

@@ -3,7 +3,7 @@
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::*;
-use crate::catalog::Registration;
+use crate::store::catalog::Registration;
 use crate::types::{Address, Check, CheckType, Meta, Node, Status as Health};
 
 /// A check whose result is so long.

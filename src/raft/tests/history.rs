@@ -19,7 +19,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::catalog::Registration;
+use crate::store::catalog::Registration;
 use crate::types::{Address, Meta, Service, Weights};
 use record::{Counts, Ending, Keys, Operation as Asked, assert_linearizable, client};
 

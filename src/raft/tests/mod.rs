@@ -12,7 +12,7 @@ use std::path::PathBuf;
 
 use super::simulated::Simulated;
 use super::*;
-use crate::catalog::{Deregistration, Operation, Reader, open_server};
+use crate::store::catalog::{Deregistration, Operation, Reader, open_server};
 
 /// Longest wait for anything that is to come.
 const LONG: Duration = Duration::from_secs(20);

@@ -14,9 +14,9 @@ use super::*;
 use crate::api::RemoteError;
 use crate::api::error::HOP;
 use crate::api::wire::{Rows, read_answer};
-use crate::catalog::State;
-use crate::catalog::fragment::Fragment;
 use crate::msgpack::{Reader, Writer};
+use crate::store::catalog::State;
+use crate::store::catalog::fragment::Fragment;
 
 /// The method whose answers have rows of a kind, and the field that they stand in.
 const KINDS: [(&str, Rows, &str); 8] = [

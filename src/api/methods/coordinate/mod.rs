@@ -12,8 +12,8 @@ use crate::api::wire::{
     QueryOptions, encode,
 };
 use crate::api::{Grants, MethodError, Resource, Right};
-use crate::catalog::{Location, State, WatchKey};
 use crate::gossip::pool::Pool;
+use crate::store::catalog::{Location, State, WatchKey};
 use crate::types::{Coordinate, Datacenter, Member, MemberStatus, NodeName, RequestContext};
 
 /// Lists the known coordinates by the name of their node.

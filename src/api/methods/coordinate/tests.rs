@@ -5,8 +5,8 @@ use proptest::prelude::*;
 use super::*;
 use crate::api::methods::fixture::{Fixture, read, recorded, written};
 use crate::api::wire::{CoordinateRecord, Encode, LocationsReply, Text};
-use crate::catalog::{Location, Operation, Registration};
 use crate::rpc::Fault;
+use crate::store::catalog::{Location, Operation, Registration};
 use crate::types::{Address, Coordinate, Meta, Node};
 
 async fn register(fixture: &Fixture, node: &str) {

@@ -13,11 +13,11 @@ use crate::api::wire::{
 };
 use crate::api::{KeyAsking, PoolKeys, event};
 use crate::api::{MethodError, Resource, Right};
-use crate::catalog::{NodeEntry, State, WatchKey};
 use crate::filter::{HealthRow, NodeRow, RowKind};
 use crate::gossip::keyring::Key;
 use crate::gossip::serf::KeyOperation;
 use crate::rpc::{Answered, Call, Fault};
+use crate::store::catalog::{NodeEntry, State, WatchKey};
 use crate::types::{Datacenter, NodeName, RequestContext};
 
 /// What a caller is told that has proven nothing about itself, before it learns or changes a key.

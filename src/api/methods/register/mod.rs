@@ -9,8 +9,8 @@ use crate::api::wire::{
     DeregisterRequest, NodeService, OwnDeregisterRequest, RegisterRequest, encode,
 };
 use crate::api::{MethodError, Resource, Right};
-use crate::catalog::{Deregistration, NodeEntry, Operation, Refusal, Registration, State};
 use crate::clock;
+use crate::store::catalog::{Deregistration, NodeEntry, Operation, Refusal, Registration, State};
 use crate::types::{NodeId, NodeName, RequestContext, ServiceId};
 
 /// Longest wait until the pool knows whether a node has taken the place of another one.

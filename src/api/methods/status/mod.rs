@@ -8,8 +8,8 @@ use crate::api::method::Lookup;
 use crate::api::rpc::{Methods, decode, token};
 use crate::api::server::Server;
 use crate::api::wire::{HeartbeatRequest, QueryMeta, RaftStats, encode};
-use crate::catalog::WatchKey;
 use crate::rpc::{Answered, Call};
+use crate::store::catalog::WatchKey;
 use crate::types::{Consistency, Index, RequestContext, SERVERS_SERVICE};
 
 /// Term of a log that one server orders by itself, and has since its start.

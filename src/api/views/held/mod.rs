@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::catalog::{
+use crate::store::catalog::{
     Command, Corrupt, Deregistration, Instance, NodeEntry, Operation, Outcome, Refusal,
     Registration, State, Writer,
 };

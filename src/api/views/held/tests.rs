@@ -6,8 +6,8 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::catalog::fragment::{Fragment, Owner, Stamps};
-use crate::catalog::{Reader, WatchKey, open_client, open_server};
+use crate::store::catalog::fragment::{Fragment, Owner, Stamps};
+use crate::store::catalog::{Reader, WatchKey, open_client, open_server};
 use crate::types::{Address, CheckType, Meta, Service, Status, Weights};
 
 const NODES: u8 = 3;

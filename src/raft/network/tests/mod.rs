@@ -26,12 +26,12 @@ use tokio::sync::watch;
 use super::counts::Refusal;
 use super::message::{First, Hello, Purpose, VERSION, Welcome};
 use super::*;
-use crate::catalog::{Command, Deregistration, Operation, Outcome, stored};
 use crate::raft::peer::{AskError, Failed, Introduction, Newest};
 use crate::raft::snapshots::{Image, Incoming};
 use crate::raft::types::Proposal;
 use crate::raft::{FreshError, ProposeError};
 use crate::rpc::Pending;
+use crate::store::catalog::{Command, Deregistration, Operation, Outcome, stored};
 use crate::types::{Consistency, Index};
 
 mod checked;

@@ -13,12 +13,12 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::{Brought, Caller, Queued};
-use crate::catalog::Outcome;
 use crate::raft::ProposeError;
 use crate::raft::node::{Core, Fate, Way};
 use crate::raft::peer::AskError;
 use crate::raft::status::Role;
 use crate::raft::types::ServerId;
+use crate::store::catalog::Outcome;
 
 /// Batches that may be on their way at once, to whomever.
 const BATCHES_MAX: usize = 64;

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use tokio::sync::{oneshot, watch};
 
 use super::*;
-use crate::catalog::{Command, Deregistration, Operation, open_server, stored};
 use crate::metrics::Metrics;
 use crate::raft::peer::Asks;
 use crate::raft::proposer::Porter;
 use crate::raft::status::Status;
 use crate::raft::{self, FreshError, Identity, Raft};
 use crate::rpc::Pending;
+use crate::store::catalog::{Command, Deregistration, Operation, open_server, stored};
 use crate::task::Tasks;
 use crate::types::{Consistency, Index};
 

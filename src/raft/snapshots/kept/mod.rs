@@ -9,9 +9,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use openraft::alias::SnapshotMetaOf;
 
-use crate::catalog::State;
 use crate::raft::log_store::room;
 use crate::raft::types::Types;
+use crate::store::catalog::State;
 
 use super::{Image, ImageError, Incoming, Partial, Place, To, remove};
 

@@ -12,9 +12,9 @@ use proptest::prelude::*;
 use super::*;
 use crate::api::methods::fixture::{Fixture, Recorded, read, recorded, written};
 use crate::api::wire::{CheckServiceNodesReply, NodeDumpReply, QueryOptions};
-use crate::catalog::{Operation, Registration};
 use crate::msgpack::Reader;
 use crate::msgpack::Writer;
+use crate::store::catalog::{Operation, Registration};
 use crate::types::{Address, Check, CheckType, Meta, Node, Service, Status, Weights};
 
 const FILES: [&str; 2] = ["agent_internal.json", "check_internal.json"];

@@ -10,8 +10,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::*;
-use crate::catalog::snapshot;
-use crate::catalog::stored::{decode, encode};
+use crate::store::catalog::snapshot;
+use crate::store::catalog::stored::{decode, encode};
 use crate::types::{CheckDefinition, Rest};
 
 fn path(file: &str) -> PathBuf {

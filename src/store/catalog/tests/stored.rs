@@ -9,8 +9,8 @@ use proptest::prelude::*;
 use proptest::sample::select;
 
 use super::*;
-use crate::catalog::Refusal;
-use crate::catalog::stored::{StoredError, decode, decode_outcome, encode, encode_outcome};
+use crate::store::catalog::Refusal;
+use crate::store::catalog::stored::{StoredError, decode, decode_outcome, encode, encode_outcome};
 use crate::types::{CheckDefinition, CheckId, Rest, ServiceId};
 
 /// Text as users write it, in many lengths.

@@ -6,7 +6,7 @@
 
 use std::io::{self, Read};
 
-use crate::catalog::stored::{Decoder, Encoder, Record, StoredError};
+use crate::store::catalog::stored::{Decoder, Encoder, Record, StoredError};
 
 use super::SnapshotError;
 

@@ -4,19 +4,19 @@ use std::sync::Arc;
 
 use imbl::OrdSet;
 
-use crate::catalog::index::Slot;
-use crate::catalog::keyed::{Addressed, ByCheckId, ById, ByOwner, Counted};
-use crate::catalog::state::{CheckEntry, Instance, ServiceEntry};
-use crate::catalog::tally::Tally;
-use crate::catalog::view::ServiceView;
-use crate::catalog::watch::WatchKey;
+use crate::store::catalog::index::Slot;
+use crate::store::catalog::keyed::{Addressed, ByCheckId, ById, ByOwner, Counted};
+use crate::store::catalog::state::{CheckEntry, Instance, ServiceEntry};
+use crate::store::catalog::tally::Tally;
+use crate::store::catalog::view::ServiceView;
+use crate::store::catalog::watch::WatchKey;
 use crate::types::{Check, Index, NodeName, Rest, Service, ServiceId, ServiceName};
 
 use super::{Broken, Edit, Touch};
 
 impl Edit<'_> {
     /// Adds an instance or replaces the one with its id, unless it is equal; its checks stay.
-    pub(in crate::catalog) fn put_instance(
+    pub(in crate::store::catalog) fn put_instance(
         &mut self,
         node: &NodeName,
         mut service: Service,
@@ -62,7 +62,7 @@ impl Edit<'_> {
     /// Adds an instance that is not there with checks that are not there either: what
     /// [`put_instance`](Self::put_instance) and then [`put_check`](Self::put_check) for each would
     /// do, but each place is found and changed once. Registrations are mostly so.
-    pub(in crate::catalog) fn add_instance(
+    pub(in crate::store::catalog) fn add_instance(
         &mut self,
         node: &NodeName,
         mut service: Service,
@@ -109,7 +109,7 @@ impl Edit<'_> {
     }
 
     /// Removes an instance and its checks, if it is there.
-    pub(in crate::catalog) fn remove_instance(
+    pub(in crate::store::catalog) fn remove_instance(
         &mut self,
         node: &NodeName,
         id: &ServiceId,
@@ -294,7 +294,7 @@ impl Lists<'_> {
 }
 
 /// Equal to the letter: names and ids also compare by their spelling here.
-pub(in crate::catalog) fn is_same_service(left: &Service, right: &Service) -> bool {
+pub(in crate::store::catalog) fn is_same_service(left: &Service, right: &Service) -> bool {
     left.id.same_spelling(&right.id) && left.name.same_spelling(&right.name) && left == right
 }
 

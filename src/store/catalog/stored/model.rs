@@ -6,7 +6,7 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use crate::catalog::command::{Deregistration, Location, Operation, Registration};
+use crate::store::catalog::command::{Deregistration, Location, Operation, Registration};
 use crate::types::{
     Address, Check, CheckDefinition, CheckId, CheckType, Coordinate, Meta, Node, NodeId, NodeName,
     Rest, Service, ServiceId, ServiceName, Status, TaggedAddress, Weights,

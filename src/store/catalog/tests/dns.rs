@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::*;
-use crate::catalog::index::{Family, ServiceView, Subset, Target};
+use crate::store::catalog::index::{Family, ServiceView, Subset, Target};
 
 fn view(catalog: &Catalog, service: &str) -> Arc<ServiceView> {
     let slot = catalog.reader.dns().service(service.as_bytes()).unwrap();

@@ -4,17 +4,17 @@ use std::sync::Arc;
 
 use imbl::OrdSet;
 
-use crate::catalog::keyed::{Addressed, ById};
-use crate::catalog::state::{Instance, LocationEntry, NodeEntry, State};
-use crate::catalog::view::{NodeView, Standing};
-use crate::catalog::watch::WatchKey;
+use crate::store::catalog::keyed::{Addressed, ById};
+use crate::store::catalog::state::{Instance, LocationEntry, NodeEntry, State};
+use crate::store::catalog::view::{NodeView, Standing};
+use crate::store::catalog::watch::WatchKey;
 use crate::types::{Coordinate, Node, NodeName};
 
 use super::{Broken, Edit, Touch};
 
 impl Edit<'_> {
     /// Adds a node that is not there.
-    pub(in crate::catalog) fn add_node(&mut self, node: Node) {
+    pub(in crate::store::catalog) fn add_node(&mut self, node: Node) {
         let known = self.published.nodes.get(&node.name);
         let slot = known.map_or_else(Arc::default, |entry| Arc::clone(&entry.slot));
         let (node, index) = (Arc::new(node), self.index);
@@ -39,7 +39,7 @@ impl Edit<'_> {
     }
 
     /// Replaces a stored node of the same name, unless it is equal.
-    pub(in crate::catalog) fn replace_node(&mut self, node: Node) -> Result<(), Broken> {
+    pub(in crate::store::catalog) fn replace_node(&mut self, node: Node) -> Result<(), Broken> {
         let name = node.name.clone();
         let entry = self.node(&name)?;
         if *entry.node == node {
@@ -61,7 +61,7 @@ impl Edit<'_> {
     }
 
     /// Gives a stored node another name (or another spelling of it); all that runs on it stays.
-    pub(in crate::catalog) fn rename_node(
+    pub(in crate::store::catalog) fn rename_node(
         &mut self,
         old: &NodeName,
         node: Node,
@@ -110,7 +110,7 @@ impl Edit<'_> {
     }
 
     /// Removes a node with everything on it.
-    pub(in crate::catalog) fn remove_node(&mut self, name: &NodeName) -> Result<(), Broken> {
+    pub(in crate::store::catalog) fn remove_node(&mut self, name: &NodeName) -> Result<(), Broken> {
         let entry = Arc::clone(self.node(name)?);
         let hosted: Vec<_> = entry.instances().cloned().collect();
         for instance in hosted {
@@ -136,7 +136,7 @@ impl Edit<'_> {
     }
 
     /// Says where a stored node is in the network, unless that is known already.
-    pub(in crate::catalog) fn locate_node(
+    pub(in crate::store::catalog) fn locate_node(
         &mut self,
         name: &NodeName,
         coordinate: Coordinate,
@@ -151,7 +151,7 @@ impl Edit<'_> {
     }
 
     /// Says whether a stored node is doubted. Only reads of health may see a difference.
-    pub(in crate::catalog) fn doubt_node(
+    pub(in crate::store::catalog) fn doubt_node(
         &mut self,
         name: &NodeName,
         doubted: bool,

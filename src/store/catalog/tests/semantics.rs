@@ -1,8 +1,8 @@
 //! What registrations and deregistrations mean.
 
 use super::*;
-use crate::catalog::Refusal;
-use crate::catalog::state::AddressOwner;
+use crate::store::catalog::Refusal;
+use crate::store::catalog::state::AddressOwner;
 use crate::types::NodeName;
 
 fn ids(catalog: &Catalog, service: &str) -> Vec<String> {

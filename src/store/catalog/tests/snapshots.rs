@@ -7,8 +7,8 @@ use proptest::prelude::*;
 
 use super::model::{any_log, check_views, keys};
 use super::*;
-use crate::catalog::State;
-use crate::catalog::snapshot::{SnapshotError, read, read_alone, write};
+use crate::store::catalog::State;
+use crate::store::catalog::snapshot::{SnapshotError, read, read_alone, write};
 
 fn octets(state: &State) -> Vec<u8> {
     let mut octets = Vec::new();

@@ -1,9 +1,11 @@
 //! The fields of a snapshot's entries: what the state knows beside the model. As those of the model
 //! they are for ever: see the invariants of `catalog::stored`.
 
-use crate::catalog::edit::build::{NodeRow, Row, ServiceRow};
-use crate::catalog::state::{CheckEntry, Instance, LocationEntry, NodeEntry, ServiceEntry, Tables};
-use crate::catalog::stored::{Decoder, Record, Stored, StoredError};
+use crate::store::catalog::edit::build::{NodeRow, Row, ServiceRow};
+use crate::store::catalog::state::{
+    CheckEntry, Instance, LocationEntry, NodeEntry, ServiceEntry, Tables,
+};
+use crate::store::catalog::stored::{Decoder, Record, Stored, StoredError};
 use crate::types::{Check, Index, Service};
 
 /// What is known of the whole.

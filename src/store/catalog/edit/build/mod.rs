@@ -10,13 +10,13 @@ use std::sync::Arc;
 
 use imbl::OrdSet;
 
-use crate::catalog::keyed::{ByCheckId, ById, Rounds};
-use crate::catalog::pace::Pace;
-use crate::catalog::state::{
+use crate::store::catalog::keyed::{ByCheckId, ById, Rounds};
+use crate::store::catalog::pace::Pace;
+use crate::store::catalog::state::{
     CheckEntry, Instance, LocationEntry, NodeEntry, ServiceEntry, State, Tables,
 };
-use crate::catalog::tally::Tally;
-use crate::catalog::view::{NodeView, Standing};
+use crate::store::catalog::tally::Tally;
+use crate::store::catalog::view::{NodeView, Standing};
 use crate::types::{Check, Index, Node, Rest, Service, ServiceId, ServiceName};
 
 use super::Broken;
@@ -24,36 +24,36 @@ use gathering::Gatherings;
 
 /// A node, without what is on it.
 #[derive(Debug)]
-pub(in crate::catalog) struct NodeRow {
-    pub(in crate::catalog) node: Node,
-    pub(in crate::catalog) create_index: Index,
-    pub(in crate::catalog) modify_index: Index,
-    pub(in crate::catalog) services_index: Index,
-    pub(in crate::catalog) checks_index: Index,
-    pub(in crate::catalog) location: Option<LocationEntry>,
-    pub(in crate::catalog) doubted: bool,
+pub(in crate::store::catalog) struct NodeRow {
+    pub(in crate::store::catalog) node: Node,
+    pub(in crate::store::catalog) create_index: Index,
+    pub(in crate::store::catalog) modify_index: Index,
+    pub(in crate::store::catalog) services_index: Index,
+    pub(in crate::store::catalog) checks_index: Index,
+    pub(in crate::store::catalog) location: Option<LocationEntry>,
+    pub(in crate::store::catalog) doubted: bool,
 }
 
 /// A service name, without its instances.
 #[derive(Debug)]
-pub(in crate::catalog) struct ServiceRow {
-    pub(in crate::catalog) name: ServiceName,
-    pub(in crate::catalog) instances_index: Index,
-    pub(in crate::catalog) checks_index: Index,
-    pub(in crate::catalog) health_index: Index,
+pub(in crate::store::catalog) struct ServiceRow {
+    pub(in crate::store::catalog) name: ServiceName,
+    pub(in crate::store::catalog) instances_index: Index,
+    pub(in crate::store::catalog) checks_index: Index,
+    pub(in crate::store::catalog) health_index: Index,
 }
 
 /// Something on the node before it.
 #[derive(Debug)]
-pub(in crate::catalog) struct Row<T> {
-    pub(in crate::catalog) value: T,
-    pub(in crate::catalog) create_index: Index,
-    pub(in crate::catalog) modify_index: Index,
+pub(in crate::store::catalog) struct Row<T> {
+    pub(in crate::store::catalog) value: T,
+    pub(in crate::store::catalog) create_index: Index,
+    pub(in crate::store::catalog) modify_index: Index,
 }
 
 /// A node with what is on it, as it comes.
 #[derive(Debug)]
-pub(in crate::catalog) struct Host {
+pub(in crate::store::catalog) struct Host {
     row: NodeRow,
     instances: Vec<Row<Service>>,
     checks: Vec<Row<Check>>,
@@ -61,7 +61,7 @@ pub(in crate::catalog) struct Host {
 
 /// A node whose checks are where they belong. It needs nothing of the state that it will be in.
 #[derive(Debug)]
-pub(in crate::catalog) struct Hosted {
+pub(in crate::store::catalog) struct Hosted {
     /// Without the instances.
     entry: NodeEntry,
     /// Each with its own checks.
@@ -71,7 +71,7 @@ pub(in crate::catalog) struct Hosted {
 
 impl Host {
     /// A node without anything on it.
-    pub(in crate::catalog) fn new(row: NodeRow) -> Self {
+    pub(in crate::store::catalog) fn new(row: NodeRow) -> Self {
         Self {
             row,
             instances: Vec::new(),
@@ -80,7 +80,7 @@ impl Host {
     }
 
     /// Adds an instance.
-    pub(in crate::catalog) fn instance(&mut self, row: Row<Service>) -> Result<(), Broken> {
+    pub(in crate::store::catalog) fn instance(&mut self, row: Row<Service>) -> Result<(), Broken> {
         let last = self.instances.last();
         if last.is_some_and(|last| last.value.id >= row.value.id) {
             return Err(Broken("instances are not in order"));
@@ -90,7 +90,7 @@ impl Host {
     }
 
     /// Adds a check, of the node or of an instance that is or will be on it.
-    pub(in crate::catalog) fn check(&mut self, row: Row<Check>) -> Result<(), Broken> {
+    pub(in crate::store::catalog) fn check(&mut self, row: Row<Check>) -> Result<(), Broken> {
         let last = self.checks.last();
         if last.is_some_and(|last| last.value.id >= row.value.id) {
             return Err(Broken("checks are not in order"));
@@ -100,7 +100,7 @@ impl Host {
     }
 
     /// Everything is there: brings checks and instances together.
-    pub(in crate::catalog) fn close(self) -> Result<Hosted, Broken> {
+    pub(in crate::store::catalog) fn close(self) -> Result<Hosted, Broken> {
         let (checks, held) = attach(self.checks, &self.instances)?;
         let mut tally = Tally::default();
         for check in &checks {
@@ -141,7 +141,7 @@ impl Host {
 
 impl Hosted {
     /// How many instances and checks there are.
-    pub(in crate::catalog) fn counts(&self) -> (usize, usize) {
+    pub(in crate::store::catalog) fn counts(&self) -> (usize, usize) {
         (self.instances.len(), self.entry.checks.len())
     }
 }
@@ -149,7 +149,7 @@ impl Hosted {
 /// A state in the making. First come all services, then each node with what is on it; each of these
 /// in the order of its key.
 #[derive(Debug, Default)]
-pub(in crate::catalog) struct Builder {
+pub(in crate::store::catalog) struct Builder {
     state: State,
     services: Gatherings,
     pace: Pace,
@@ -157,7 +157,7 @@ pub(in crate::catalog) struct Builder {
 
 impl Builder {
     /// Adds a service whose instances are still to come.
-    pub(in crate::catalog) fn service(&mut self, row: ServiceRow) -> Result<(), Broken> {
+    pub(in crate::store::catalog) fn service(&mut self, row: ServiceRow) -> Result<(), Broken> {
         if !self.state.nodes.is_empty() {
             return Err(Broken("services are not in order"));
         }
@@ -168,7 +168,7 @@ impl Builder {
     }
 
     /// Adds a node. The services of what is on it are there.
-    pub(in crate::catalog) fn node(&mut self, hosted: Hosted) -> Result<(), Broken> {
+    pub(in crate::store::catalog) fn node(&mut self, hosted: Hosted) -> Result<(), Broken> {
         self.pace.step();
         let mut entry = hosted.entry;
         let node = Arc::clone(&entry.node);
@@ -198,7 +198,7 @@ impl Builder {
     }
 
     /// The state, once all is there.
-    pub(in crate::catalog) fn finish(
+    pub(in crate::store::catalog) fn finish(
         mut self,
         applied: Index,
         tables: Tables,

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use imbl::OrdSet;
 
-use crate::catalog::keyed::{ByCheckId, ById};
-use crate::catalog::pace::Pace;
-use crate::catalog::state::{CheckEntry, Instance, NodeEntry};
-use crate::catalog::view::Standing;
+use crate::store::catalog::keyed::{ByCheckId, ById};
+use crate::store::catalog::pace::Pace;
+use crate::store::catalog::state::{CheckEntry, Instance, NodeEntry};
+use crate::store::catalog::view::Standing;
 use crate::types::{Check, CheckId, NodeName, Rest};
 
 use super::{Broken, Edit, Touch};
@@ -17,7 +17,7 @@ type Exchange = (Arc<Instance>, Arc<Instance>);
 
 impl Edit<'_> {
     /// Adds a check or replaces the one with its id, unless it is equal. Its service must be there.
-    pub(in crate::catalog) fn put_check(
+    pub(in crate::store::catalog) fn put_check(
         &mut self,
         node: &NodeName,
         mut check: Check,
@@ -48,7 +48,7 @@ impl Edit<'_> {
     }
 
     /// Removes a check, if it is there.
-    pub(in crate::catalog) fn remove_check(
+    pub(in crate::store::catalog) fn remove_check(
         &mut self,
         node: &NodeName,
         id: &CheckId,
@@ -165,7 +165,7 @@ fn with_check(
 }
 
 /// Equal to the letter: the id of the service also compares by its spelling here.
-pub(in crate::catalog) fn is_same_check(left: &Check, right: &Check) -> bool {
+pub(in crate::store::catalog) fn is_same_check(left: &Check, right: &Check) -> bool {
     let same_service = match (&left.service_id, &right.service_id) {
         (Some(left), Some(right)) => left.same_spelling(right),
         (left, right) => left == right,

@@ -12,11 +12,11 @@ use proptest::prelude::*;
 use proptest::sample::select;
 
 use super::*;
-use crate::catalog::State;
-use crate::catalog::index::{Family, InstanceView, ServiceView, Subset};
-use crate::catalog::size;
-use crate::catalog::state::AddressOwner;
-use crate::catalog::view::NodeView;
+use crate::store::catalog::State;
+use crate::store::catalog::index::{Family, InstanceView, ServiceView, Subset};
+use crate::store::catalog::size;
+use crate::store::catalog::state::AddressOwner;
+use crate::store::catalog::view::NodeView;
 use crate::types::{CheckId, ServiceId, ServiceName};
 
 const NODES: [&str; 5] = ["n1", "N1", "n2", "a.n1", "n3"];

@@ -8,12 +8,12 @@ use std::thread;
 
 use imbl::OrdSet;
 
-use crate::catalog::edit::Broken;
-use crate::catalog::edit::instances::distinct;
-use crate::catalog::keyed::{Addressed, ByOwner, Counted, Rounds};
-use crate::catalog::parallel;
-use crate::catalog::state::{Instance, ServiceEntry, State};
-use crate::catalog::tally::Tally;
+use crate::store::catalog::edit::Broken;
+use crate::store::catalog::edit::instances::distinct;
+use crate::store::catalog::keyed::{Addressed, ByOwner, Counted, Rounds};
+use crate::store::catalog::parallel;
+use crate::store::catalog::state::{Instance, ServiceEntry, State};
+use crate::store::catalog::tally::Tally;
 use crate::types::{Service, ServiceName};
 
 /// Services in the order of their names, and where each of them is.

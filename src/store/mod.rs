@@ -1,0 +1,3 @@
+//! The replicated state.
+
+pub mod catalog;
