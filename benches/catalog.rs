@@ -15,7 +15,7 @@ use std::time::Duration;
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput};
 use herald::clock;
 use herald::store::catalog::index::{ServiceView, Slot};
-use herald::store::catalog::{Reader, State, Writer, open_server, snapshot};
+use herald::store::{Reader, State, Writer, open_server, snapshot};
 use herald::types::Status;
 
 use support::Spread;

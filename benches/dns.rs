@@ -17,7 +17,7 @@ use herald::clock;
 use herald::dns::{
     Freshness, Handler, Options, Received, Reply, Responder, Settings, Sources, Transport,
 };
-use herald::store::catalog::{Reader, Writer, open_server};
+use herald::store::{Reader, Writer, open_server};
 use herald::types::Status;
 
 use support::Spread;

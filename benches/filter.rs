@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use criterion::{Criterion, Throughput};
 use herald::filter::{Filter, HealthRow, RowKind};
-use herald::store::catalog::{State, open_server};
+use herald::store::{State, open_server};
 use herald::types::Datacenter;
 
 #[global_allocator]
@@ -62,10 +62,10 @@ fn health_rows<'a>(
     state: &'a Arc<State>,
     datacenter: &'a Datacenter,
 ) -> impl Iterator<Item = HealthRow<'a>> {
-    let service = state.service(&support::service_name(0));
+    let service = state.catalog.service(&support::service_name(0));
     let instances = service.into_iter().flat_map(|entry| entry.instances());
     instances.filter_map(move |instance| {
-        let node = state.node(&instance.node)?;
+        let node = state.catalog.node(&instance.node)?;
         Some(HealthRow {
             node,
             instance,

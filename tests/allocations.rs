@@ -22,7 +22,8 @@ use herald::dns::{
 };
 use herald::filter::{Filter, HealthRow, RowKind};
 use herald::metrics::Metrics;
-use herald::store::catalog::{Command, Operation, Registration, open_server};
+use herald::store::catalog::{Operation, Registration};
+use herald::store::{Command, open_server};
 use herald::task::Tasks;
 use herald::types::{Address, Meta, Node, Service, Weights};
 use prometheus_client::metrics::counter::Counter;
@@ -92,10 +93,7 @@ fn sources() -> Sources {
             checks: Vec::new(),
         };
         let operations = vec![Operation::Register(Box::new(registration))];
-        let command = Command {
-            request: 0,
-            operations,
-        };
+        let command = Command::new(0, operations);
         writer
             .apply(vec![(writer.applied().next(), command)])
             .unwrap();
@@ -199,7 +197,7 @@ fn a_filtered_row_costs_no_allocation() {
     let filter = Filter::parse(filter, RowKind::Health).unwrap();
     let region = Region::new(ALLOCATOR);
     let mut taken = 0;
-    for node in state.nodes() {
+    for node in state.catalog.nodes() {
         for instance in node.instances() {
             let row = HealthRow {
                 node,

@@ -7,7 +7,8 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use herald::dns::explain::{Explanation, InstanceReport, Question};
 use herald::dns::{Explainer, Freshness, Options, Settings, Sources, StaticZones};
-use herald::store::catalog::{Command, Operation, Registration, Writer, open_server};
+use herald::store::catalog::{Operation, Registration};
+use herald::store::{Command, Writer, open_server};
 use herald::types::{
     Address, Check, CheckType, Meta, NODE_MAINTENANCE, Node, SERVICE_MAINTENANCE, Service, Status,
     Weights,
@@ -94,10 +95,7 @@ impl World {
             service: Some(service),
             checks,
         };
-        let command = Command {
-            request: 0,
-            operations: vec![Operation::Register(Box::new(registration))],
-        };
+        let command = Command::new(0, vec![Operation::Register(Box::new(registration))]);
         let index = self.writer.applied().next();
         self.writer.apply(vec![(index, command)]).unwrap();
     }

@@ -25,7 +25,8 @@ use herald::dns::{
     Sources, StaticZones,
 };
 use herald::metrics::Metrics;
-use herald::store::catalog::{Command, Operation, Reader, Registration, Writer, open_server};
+use herald::store::catalog::{Operation, Registration};
+use herald::store::{Command, Reader, Writer, open_server};
 use herald::task::Tasks;
 use herald::types::{Address, Meta, Node, Service, Status, Weights};
 use prometheus_client::metrics::counter::Counter;
@@ -192,13 +193,7 @@ fn catalog() -> anyhow::Result<Reader> {
     let operations = vec![Operation::Register(Box::new(registration))];
     let (mut writer, reader) = open_server();
     let index = writer.applied().next();
-    writer.apply(vec![(
-        index,
-        Command {
-            request: 0,
-            operations,
-        },
-    )])?;
+    writer.apply(vec![(index, Command::new(0, operations))])?;
     Ok(reader)
 }
 

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use criterion::Criterion;
-use herald::store::catalog::{Command, Operation, Registration, Writer};
+use herald::store::catalog::{Operation, Registration};
+use herald::store::{Command, Writer};
 use herald::types::{
     Address, Check, CheckType, Index, Meta, Node, NodeName, Service, ServiceName, Status, Weights,
 };
@@ -79,10 +80,7 @@ pub(crate) fn apply(writer: &mut Writer, operations: impl IntoIterator<Item = Op
     let first = writer.applied().0 + 1;
     let commands = operations.into_iter().zip(first..);
     let batch = commands.map(|(operation, index)| {
-        let command = Command {
-            request: 0,
-            operations: vec![operation],
-        };
+        let command = Command::new(0, vec![operation]);
         (Index(index), command)
     });
     let outcomes = writer.apply(batch.collect());

@@ -10,7 +10,7 @@ use super::reload::Answers;
 use crate::config::Config;
 use crate::dns;
 use crate::metrics::Metrics;
-use crate::store::catalog;
+use crate::store;
 use crate::task::Tasks;
 
 /// DNS as the other parts see it.
@@ -24,7 +24,7 @@ pub(super) struct Started {
 /// answers must know their names. Queries that come before there is a first state wait for it.
 pub(super) async fn start(
     config: &Config,
-    (catalog, freshness): (catalog::Reader, Arc<dns::Freshness>),
+    (catalog, freshness): (store::Reader, Arc<dns::Freshness>),
     behind: dns::Behind,
     metrics: &Metrics,
     tasks: &Tasks,

@@ -12,7 +12,7 @@ use crate::gossip::pool::Pool;
 use crate::gossip::tags::{Server, is_foreign_server};
 use crate::local::Local;
 use crate::metrics::Metrics;
-use crate::store::catalog::{Reader, open_client};
+use crate::store::{Reader, open_client};
 use crate::task::Tasks;
 use crate::types::{Datacenter, Member, MemberStatus};
 

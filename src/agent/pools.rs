@@ -16,7 +16,7 @@ use crate::gossip::swim::Name;
 use crate::gossip::tags;
 use crate::gossip::wire;
 use crate::metrics::Metrics;
-use crate::store::catalog::Operation;
+use crate::store;
 use crate::task::Tasks;
 
 /// Streams that a pool serves at a time.
@@ -122,7 +122,7 @@ fn own(identity: &Identity, tls: bool) -> tags::Agent {
         bootstrap: identity.bootstrap || identity.development,
         expect: identity.expect,
         tls,
-        commands: Operation::KIND_NEWEST,
+        commands: store::KIND_NEWEST,
     };
     tags::Agent {
         node: identity.node.clone(),

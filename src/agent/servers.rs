@@ -17,7 +17,7 @@ use crate::gossip::tags;
 use crate::leader::{self, OwnServer};
 use crate::raft::{Peers, Raft, ServerId, Status};
 use crate::rpc;
-use crate::store::catalog::Reader;
+use crate::store::Reader;
 use crate::task::Tasks;
 use crate::types::{Datacenter, MemberStatus};
 

@@ -7,13 +7,14 @@ use crate::api::{Api, LOCATIONS_PERIOD};
 use crate::config::Config;
 use crate::gossip::membership::Membership;
 use crate::metrics::Metrics;
+use crate::store;
 use crate::store::catalog;
 use crate::{dns, leader, raft};
 
 /// The way to shared state, and DNS, which answers from it.
 pub(super) struct Opened {
     pub(super) api: Api,
-    pub(super) reader: catalog::Reader,
+    pub(super) reader: store::Reader,
     /// This server's part in the cluster; `None` on a client agent.
     pub(super) raft: Option<raft::Raft>,
     /// What DNS is told of the state that it answers from.
@@ -23,8 +24,8 @@ pub(super) struct Opened {
 
 /// What a server has before it is a member.
 pub(super) struct Server {
-    writer: catalog::Writer,
-    reader: catalog::Reader,
+    writer: store::Writer,
+    reader: store::Reader,
     /// Whom DNS asks for the leader's state.
     leader: Arc<OnceLock<Api>>,
     freshness: Arc<dns::Freshness>,
@@ -46,7 +47,7 @@ pub(super) async fn open_server(
         return Ok(None);
     }
     let freshness = Arc::new(dns::Freshness::new());
-    let (writer, reader) = catalog::open_server();
+    let (writer, reader) = store::open_server();
     catalog::figures::show(&reader, metrics);
     let leader = Arc::new(OnceLock::new());
     let behind = dns::Behind::Leader(Arc::clone(&leader));

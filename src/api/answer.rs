@@ -9,7 +9,7 @@ use super::method::{Read, Row as _};
 use super::server::ReadMeta;
 use super::turns::Turns;
 use super::wire::{Decode as _, DecodeError, answer_field};
-use crate::store::catalog::State;
+use crate::store::State;
 use crate::types::Datacenter;
 
 /// Rows that are encoded without a turn: about a millisecond.

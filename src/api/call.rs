@@ -18,7 +18,8 @@ use super::wire::{QueryMeta, decode, encode};
 use crate::gossip::membership::Membership;
 use crate::metrics::Metrics;
 use crate::raft::Raft;
-use crate::store::catalog::{Operation, Reader, Writer};
+use crate::store;
+use crate::store::{Reader, Writer};
 use crate::task::Tasks;
 use crate::types::{Consistency, Datacenter, RequestContext};
 
@@ -47,7 +48,7 @@ impl Api {
             raft,
             membership: None,
             capacity: Arc::default(),
-            newest_kind: Arc::new(Operation::KIND_NEWEST.into()),
+            newest_kind: Arc::new(store::KIND_NEWEST.into()),
             pending: Arc::default(),
         };
         Self {
@@ -97,7 +98,11 @@ impl Api {
             self.authorize(context, &method.rights())?;
             let (mut source, meta) = match role {
                 Role::Server(server) => {
-                    let scopes = method.scopes(&server.reader.state());
+                    let scopes: Vec<_> = method
+                        .scopes(&server.reader.state())
+                        .into_iter()
+                        .map(Into::into)
+                        .collect();
                     let (state, meta) = server.long_poll(context, &scopes).await?;
                     (RowSource::State(state), meta)
                 }

@@ -9,7 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::metrics::Metrics;
-use crate::store::catalog::{Operation, Reader, Registration, State};
+use crate::store;
+use crate::store::Reader;
+use crate::store::catalog::{Catalog, Operation, Registration};
 use crate::types::{Check, NODE_MAINTENANCE, SERVICE_MAINTENANCE};
 
 /// The catalog has no room for a new entry. Nothing changed; the same write succeeds once others
@@ -79,12 +81,19 @@ impl Capacity {
     pub(super) fn admit(
         self: &Arc<Self>,
         reader: &Reader,
-        operations: &[Operation],
+        operations: &[store::Operation],
     ) -> Result<Entering, FullError> {
-        let new = first_new(&reader.state(), operations);
+        let operations = operations.iter().filter_map(|operation| {
+            if let store::Operation::Catalog(operation) = operation {
+                Some(operation)
+            } else {
+                None
+            }
+        });
+        let new = first_new(&reader.catalog(), operations.clone());
         // An update takes the place of what is there.
         let octets = match new {
-            Some(_) => operations.iter().map(Operation::octets).sum(),
+            Some(_) => operations.map(Operation::octets).sum(),
             None => 0,
         };
         let before = self.entering.fetch_add(octets, Ordering::SeqCst);
@@ -93,7 +102,7 @@ impl Capacity {
             octets,
         };
         // Read behind the others' octets: a write may then count twice, but not be missed.
-        let state = reader.state();
+        let state = reader.catalog();
         let (held, limit) = (state.octets(), self.octets_max());
         if self.is_to_warn(held, limit) {
             tracing::warn!(
@@ -126,17 +135,17 @@ impl Capacity {
 }
 
 /// The first node, service or check that `state` does not have; `None` if all are updates.
-fn first_new(state: &State, operations: &[Operation]) -> Option<String> {
-    operations.iter().find_map(|operation| match operation {
+fn first_new<'a>(
+    state: &Catalog,
+    mut operations: impl Iterator<Item = &'a Operation>,
+) -> Option<String> {
+    operations.find_map(|operation| match operation {
         Operation::Register(registration) => first_new_of(state, registration),
-        Operation::Deregister(_)
-        | Operation::Locate(_)
-        | Operation::Own(..)
-        | Operation::Doubt(..) => None,
+        Operation::Deregister(_) | Operation::Own(..) | Operation::Doubt(..) => None,
     })
 }
 
-fn first_new_of(state: &State, registration: &Registration) -> Option<String> {
+fn first_new_of(state: &Catalog, registration: &Registration) -> Option<String> {
     let node = &registration.node;
     // It may only have another name now.
     let by_id = || node.id.and_then(|id| state.node_by_id(id));
@@ -166,7 +175,7 @@ fn is_maintenance(check: &Check) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::catalog::open_server;
+    use crate::store::open_server;
     use crate::types::{Address, Index, Meta, Node};
 
     fn operation() -> Operation {
@@ -192,7 +201,7 @@ mod tests {
     #[test]
     fn writes_under_way_take_room_too() {
         let (_writer, reader) = open_server();
-        let (capacity, new) = (Arc::new(Capacity::default()), [operation()]);
+        let (capacity, new) = (Arc::new(Capacity::default()), [operation().into()]);
         capacity.set_octets_max(operation().octets() * 3 / 2);
         let first = capacity.admit(&reader, &new).unwrap();
         assert!(capacity.admit(&reader, &new).is_err());
@@ -203,14 +212,11 @@ mod tests {
     #[test]
     fn updates_under_way_take_no_room() {
         let (mut writer, reader) = open_server();
-        let command = crate::store::catalog::Command {
-            request: 0,
-            operations: vec![operation()],
-        };
+        let command = crate::store::Command::new(0, vec![operation()]);
         writer.apply(vec![(Index(1), command)]).unwrap();
-        let (capacity, new) = (Arc::new(Capacity::default()), [node("n2")]);
-        capacity.set_octets_max(reader.state().octets() + new[0].octets());
-        let _update = capacity.admit(&reader, &[operation()]).unwrap();
+        let (capacity, new) = (Arc::new(Capacity::default()), [node("n2").into()]);
+        capacity.set_octets_max(reader.catalog().octets() + node("n2").octets());
+        let _update = capacity.admit(&reader, &[operation().into()]).unwrap();
         assert!(capacity.admit(&reader, &new).is_ok());
     }
 

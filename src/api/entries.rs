@@ -10,7 +10,8 @@ use super::call::{Api, Role};
 use super::error::MethodError;
 use super::forward::Excerpt;
 use super::methods::register::{Deregister, Register, rights_to_deregister, rights_to_register};
-use crate::store::catalog::{Deregistration, Operation, State};
+use crate::store::State;
+use crate::store::catalog::{Deregistration, Operation};
 use crate::types::{Index, NodeId, NodeName, RequestContext};
 
 /// Calls that are under way at a time.
@@ -70,7 +71,7 @@ impl Api {
     ) -> Result<Index, MethodError> {
         if let Role::Server(server) = self.route(context)? {
             self.authorize(context, &rights(&operations, &server.reader.state()))?;
-            return server.commit(context, operations).await;
+            return Ok(server.commit(context, operations).await?.0);
         }
         let machine = operations.iter().find_map(|operation| match operation {
             Operation::Own(_, id) => Some(*id),
@@ -101,7 +102,7 @@ impl Api {
             }
             Operation::Deregister(what) => self.write(context, Deregister::by(machine, what)).await,
             // The machine's id travels with each of the other calls, and only servers doubt.
-            Operation::Locate(_) | Operation::Own(..) | Operation::Doubt(..) => Ok(()),
+            Operation::Own(..) | Operation::Doubt(..) => Ok(()),
         }
     }
 }
@@ -111,7 +112,7 @@ fn rights<'a>(operations: &'a [Operation], state: &'a State) -> Vec<Right<'a>> {
         Operation::Register(registration) => rights_to_register(registration, state),
         Operation::Deregister(what) => rights_to_deregister(what, state),
         Operation::Own(node, _) => vec![Resource::NODE.read(node.as_str())],
-        Operation::Locate(_) | Operation::Doubt(..) => vec![Resource::NODE.write("")],
+        Operation::Doubt(..) => vec![Resource::NODE.write("")],
     });
     rights.collect()
 }
@@ -167,10 +168,6 @@ fn touched(operation: &Operation) -> Vec<Touched> {
         }
         Operation::Deregister(Deregistration::Service(node, id)) => {
             vec![(node.clone(), service(id.as_str()))]
-        }
-        Operation::Locate(locations) => {
-            let nodes = locations.iter().map(|location| &location.node);
-            nodes.map(|node| (node.clone(), None)).collect()
         }
         Operation::Own(..) | Operation::Doubt(..) => Vec::new(),
     }

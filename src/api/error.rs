@@ -8,7 +8,7 @@ use super::turns::TurnError;
 use super::wire::DecodeError;
 use crate::raft::{FreshError, ProposeError};
 use crate::rpc::{CallError, CallerError, Fault};
-use crate::store::catalog::Refusal;
+use crate::store::{Refusal, UnknownKind, catalog};
 
 /// Prefix that each hop puts before the error of the next one.
 pub(super) const HOP: &str = "rpc error making call: ";
@@ -40,6 +40,9 @@ pub enum MethodError {
     /// The catalog has no room for a new entry.
     #[error(transparent)]
     Full(#[from] FullError),
+    /// Not all servers know this kind of write.
+    #[error(transparent)]
+    UnknownKind(#[from] UnknownKind),
     /// The write was not committed in time; the cause says whether the state may have changed.
     #[error(transparent)]
     Propose(#[from] ProposeError),
@@ -123,7 +126,8 @@ impl MethodError {
     pub fn is_name_taken(&self) -> bool {
         matches!(
             self,
-            Self::Refused(Refusal::NodeNameTaken { .. }) | Self::Remote(RemoteError::NameTaken(_))
+            Self::Refused(Refusal::Catalog(catalog::Refusal::NodeNameTaken { .. }))
+                | Self::Remote(RemoteError::NameTaken(_))
         )
     }
 }

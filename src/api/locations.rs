@@ -14,7 +14,7 @@ use super::{Api, MethodError};
 use crate::clock;
 use crate::gossip::pool::Pool;
 use crate::metrics::Metrics;
-use crate::store::catalog::{Location, Operation};
+use crate::store::coordinate::Location;
 use crate::task::Tasks;
 use crate::types::{Coordinate, NodeName, RequestContext};
 
@@ -128,7 +128,7 @@ async fn flush(server: &Server) -> Result<(), MethodError> {
         if locations.is_empty() {
             return Ok(());
         }
-        let operations = vec![Operation::Locate(locations.clone())];
+        let operations = vec![crate::store::Operation::Coordinate(locations.clone())];
         if let Err(error) = server.commit(&RequestContext::default(), operations).await {
             server.pending.give_back(locations);
             return Err(error);
@@ -144,7 +144,9 @@ mod tests {
     use crate::api::ProposeError;
     use crate::api::pending::{COMMAND_MAX, NODES_MAX};
     use crate::raft;
-    use crate::store::catalog::{Registration, WatchKey, open_server};
+    use crate::store::catalog::Operation;
+    use crate::store::catalog::Registration;
+    use crate::store::open_server;
     use crate::types::{Address, Meta, Node};
 
     fn location(node: &str, place: u32) -> Location {
@@ -191,12 +193,12 @@ mod tests {
 
     /// Waits until the catalog has this.
     async fn becomes(api: &Api, location: Location) {
-        let key = WatchKey::NodeLocation(location.node.clone());
+        let key = crate::store::coordinate::Coordinates::scope_of(&location.node).into();
         let mut watcher = api.reader().watch(&key);
         loop {
             let state = api.reader().state();
-            let found = state.node(&location.node).unwrap().location.as_ref();
-            if found.is_some_and(|found| found.coordinate == location.coordinate) {
+            let found = state.coordinates.of(&location.node);
+            if found.is_some_and(|found| found.value.coordinate == location.coordinate) {
                 return;
             }
             watcher.changed().await;

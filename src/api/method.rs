@@ -6,7 +6,8 @@ use super::authorize::{Grants, Right};
 use super::error::MethodError;
 use super::server::Server;
 use super::wire::{Decode, Encode};
-use crate::store::catalog::{State, WatchKey};
+use crate::store::Scope;
+use crate::store::State;
 use crate::types::{Datacenter, RequestContext};
 
 /// A read of the replicated state, which may be a long poll. The type is the validated request.
@@ -34,7 +35,7 @@ pub(crate) trait Read: Sized + Send + Sync + 'static {
     }
 
     /// Lists what the read can see: that gives the answer its index, and ends a long poll.
-    fn scopes(&self, state: &State) -> Vec<WatchKey>;
+    fn scopes(&self, state: &State) -> Vec<impl Into<Scope>>;
 
     /// Estimates the work in rows. Large answers are encoded in turns, on threads of their own.
     fn size(&self, _: &State) -> usize {

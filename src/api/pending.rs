@@ -7,7 +7,7 @@ use std::sync::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::raft::ProposeError;
-use crate::store::catalog::Location;
+use crate::store::coordinate::Location;
 use crate::types::{Coordinate, NodeName};
 
 /// Nodes whose coordinates may wait.

@@ -16,7 +16,7 @@ use crate::clock;
 use crate::gossip::membership::Membership;
 use crate::gossip::pool::Pool;
 use crate::raft::{FreshError, Raft};
-use crate::store::catalog::{Command, Operation, Outcome, Reader, State, WatchKey, Watcher};
+use crate::store::{Command, Operation, Outcome, Reader, Reply, Scope, State, Watcher};
 use crate::types::{Consistency, Index, RequestContext};
 
 /// What is said of the last contact where there was none: the longest time that agents can read.
@@ -63,7 +63,7 @@ impl Server {
     pub(super) async fn long_poll(
         &self,
         context: &RequestContext,
-        scopes: &[WatchKey],
+        scopes: &[Scope],
     ) -> Result<(Arc<State>, ReadMeta), FreshError> {
         let mut meta = self.refresh(context.consistency).await?;
         let (begin, wait) = (clock::now(), self.config.jittered_wait(context));
@@ -103,21 +103,13 @@ impl Server {
     pub(super) async fn commit(
         &self,
         context: &RequestContext,
-        mut operations: Vec<Operation>,
-    ) -> Result<Index, MethodError> {
-        // A server stops at a command that it cannot read.
+        operations: Vec<impl Into<Operation>>,
+    ) -> Result<(Index, Vec<Reply>), MethodError> {
         let newest = self.newest_kind.load(Ordering::Relaxed);
-        operations.retain(|operation| !operation.is_beyond(newest));
-        for operation in &mut operations {
-            operation.reduce_to(newest);
-        }
-        let command = Command {
-            request: rand::rng().random(),
-            operations,
-        };
+        let command = Command::new(rand::rng().random(), operations).fit(newest)?;
         let entering = self.capacity.admit(&self.reader, &command.operations)?;
         match self.raft.propose_with(context, command, entering).await? {
-            Outcome::Applied { index } => Ok(index),
+            Outcome::Applied { index, replies } => Ok((index, replies)),
             Outcome::Refused(refusal) => Err(refusal.into()),
         }
     }

@@ -13,7 +13,8 @@ use super::*;
 use crate::clock;
 use crate::metrics::Metrics;
 use crate::raft;
-use crate::store::catalog::{Deregistration, Operation, Reader, Registration, open_server};
+use crate::store::catalog::{Deregistration, Operation, Registration};
+use crate::store::{Reader, open_server};
 use crate::task::Tasks;
 use crate::types::{
     Address, Consistency, Index, Meta, Node, RequestContext, Service, ServiceName, Weights,
@@ -125,7 +126,13 @@ async fn what_was_acknowledged_is_seen_everywhere() {
         let reader = api.reader();
         assert_eq!(reader.applied(), index);
         let state = reader.state();
-        let instance = state.service(&web).unwrap().instances().next().unwrap();
+        let instance = state
+            .catalog
+            .service(&web)
+            .unwrap()
+            .instances()
+            .next()
+            .unwrap();
         assert_eq!(
             (instance.service.port, instance.modify_index),
             (port, index)
@@ -175,7 +182,7 @@ async fn a_full_catalog_takes_nothing_new_but_updates_and_removals() {
         vec![Operation::Deregister(Deregistration::Node(node))],
     )
     .await;
-    assert_eq!(api.reader().state().octets(), 0);
+    assert_eq!(api.reader().catalog().octets(), 0);
     let text = refused(register("web", 1)).await;
     assert!(text.starts_with("failed inserting node \"n1\": "), "{text}");
     api.capacity().set_octets_max(0);
@@ -192,7 +199,7 @@ async fn a_refused_write_says_why() {
     let context = RequestContext::default();
     let refused = api.apply(&context, operations).await;
     assert!(matches!(refused, Err(MethodError::Refused(_))));
-    assert_eq!(api.reader().state().nodes().count(), 0);
+    assert_eq!(api.reader().catalog().nodes().count(), 0);
 }
 
 #[tokio::test]

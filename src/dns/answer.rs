@@ -19,7 +19,7 @@ use arc_swap::ArcSwap;
 use prometheus_client::metrics::counter::Counter;
 
 use crate::api::{Presence, Wanted};
-use crate::store::catalog::Reader;
+use crate::store::Reader;
 use crate::store::catalog::index::{NodeView, ServiceView};
 use crate::store::catalog::state::AddressOwner;
 

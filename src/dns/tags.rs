@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::store::catalog::State;
+use crate::store::catalog::Catalog;
 use crate::store::catalog::index::{InstanceView, ServiceView, Subset};
 use crate::types::{ServiceName, Status};
 
@@ -122,7 +122,7 @@ impl Reasons {
     }
 
     /// Those of the instances of a service that have all of several tags. A scan of the service.
-    pub(super) fn of_all_tags(state: &State, service: &ServiceName, tags: Tags<'_>) -> Self {
+    pub(super) fn of_all_tags(state: &Catalog, service: &ServiceName, tags: Tags<'_>) -> Self {
         let mut reasons = Self::default();
         let instances = state.service(service).into_iter();
         for instance in instances.flat_map(|entry| entry.instances()) {

@@ -8,7 +8,8 @@ use proptest::prelude::*;
 
 use super::syntax::{Condition, Expression, Operator, Selector};
 use super::*;
-use crate::store::catalog::{Command, Operation, Registration, State, open_server};
+use crate::store::catalog::{Catalog, Operation, Registration};
+use crate::store::{Command, open_server};
 use crate::types::{
     Address, Check, CheckType, Datacenter, Index, Meta, Node, Service, Status, TaggedAddress,
     Weights,
@@ -34,7 +35,7 @@ fn check(id: &str, status: Status, service: Option<&str>) -> Check {
 }
 
 /// Node `n1` with service `web` (id `web-1`) and the given checks.
-fn state(checks: Vec<Check>) -> Arc<State> {
+fn state(checks: Vec<Check>) -> Arc<Catalog> {
     let (mut writer, reader) = open_server();
     let id = "40e4a748-2192-161a-0510-9bf59fe950b5";
     let node = Node {
@@ -69,12 +70,9 @@ fn state(checks: Vec<Check>) -> Arc<State> {
         service: Some(service),
         checks,
     };
-    let command = Command {
-        request: 0,
-        operations: vec![Operation::Register(Box::new(registration))],
-    };
+    let command = Command::new(0, vec![Operation::Register(Box::new(registration))]);
     writer.apply(vec![(Index(1), command)]).unwrap();
-    reader.state()
+    reader.catalog()
 }
 
 fn takes(checks: &[Status], text: &str) -> bool {

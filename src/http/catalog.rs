@@ -98,7 +98,7 @@ async fn owner(
     };
     // Without an answer the removal is tried all the same; its own error says what is wrong.
     let state = app.api.excerpt(&context, Excerpt::Node(name)).await.ok()?;
-    let entry = state.node(name)?;
+    let entry = state.catalog.node(name)?;
     let there = match deregistration {
         Deregistration::Node(_) => true,
         Deregistration::Service(_, id) => entry.instance(id).is_some(),

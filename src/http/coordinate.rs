@@ -123,7 +123,7 @@ async fn update(
 mod tests {
     use super::super::extract::decode_body;
     use super::*;
-    use crate::store::catalog::Location;
+    use crate::store::coordinate::Location;
     use crate::types::Coordinate;
 
     fn checked(text: &str) -> Result<Location, (u16, String)> {

@@ -145,7 +145,9 @@ impl From<MethodError> for ApiError {
             | MethodError::Propose(ProposeError::NoLeader | ProposeError::NoRoom) => {
                 Self::internal(text).retry()
             }
-            MethodError::Propose(ProposeError::Deadline { .. }) => Self::internal(text),
+            MethodError::UnknownKind(_) | MethodError::Propose(ProposeError::Deadline { .. }) => {
+                Self::internal(text)
+            }
             MethodError::Propose(ProposeError::TooLarge { .. }) => {
                 Self::new(StatusCode::PAYLOAD_TOO_LARGE, text)
             }
@@ -224,6 +226,9 @@ mod tests {
         let refusal = Refusal::MissingService {
             node: "a".to_owned(),
         };
-        assert_eq!(status_of(MethodError::Refused(refusal)), (400, false));
+        assert_eq!(
+            status_of(MethodError::Refused(refusal.into())),
+            (400, false)
+        );
     }
 }

@@ -15,7 +15,8 @@ use axum::response::{IntoResponse, Response};
 
 use crate::api::Excerpt;
 use crate::api::methods::status::Leader;
-use crate::store::catalog::{self, Instance, NodeEntry, ServiceEntry};
+use crate::store;
+use crate::store::catalog::{Instance, NodeEntry, ServiceEntry};
 use crate::types::{Consistency, Member, RequestContext, Status};
 
 use super::Shared;
@@ -94,7 +95,7 @@ async fn page(
 
 /// What the page shows.
 struct Page {
-    state: Arc<catalog::State>,
+    state: Arc<store::State>,
     wanted: String,
     title: String,
     leader: Option<String>,
@@ -133,6 +134,7 @@ impl Page {
         let mut budget = INSTANCES_MAX;
         let wanted = self
             .state
+            .catalog
             .services()
             .filter(|entry| self.is_wanted(entry.name.as_str()));
         let row = |entry: &Arc<ServiceEntry>| {
@@ -170,7 +172,7 @@ impl Page {
         let mut counts = [0; 3];
         let [passing, warning, critical] = &mut counts;
         for instance in entry.instances() {
-            let node = self.state.node(&instance.node);
+            let node = self.state.catalog.node(&instance.node);
             match worst(node.map(|node| &**node), instance) {
                 Status::Passing => *passing += 1,
                 Status::Warning => *warning += 1,
@@ -183,6 +185,7 @@ impl Page {
     fn nodes(&self) -> String {
         let wanted = self
             .state
+            .catalog
             .nodes()
             .filter(|entry| self.is_wanted(entry.node.name.as_str()));
         let row = |entry: &Arc<NodeEntry>| {

@@ -35,9 +35,10 @@ use crate::clock;
 use crate::gossip::pool::Pool;
 use crate::gossip::tags;
 use crate::raft::{Peer, ProposeError, Raft, ServerId, Status};
-use crate::store::catalog::{
-    Command, Deregistration, NodeEntry, Operation, Outcome, Reader, Refusal, State,
-};
+use crate::store;
+use crate::store::Refusal;
+use crate::store::catalog::{Catalog, Deregistration, NodeEntry, Operation};
+use crate::store::{Command, Outcome, Reader};
 use crate::task::Tasks;
 use crate::types::{Datacenter, Member, MemberStatus, Node, NodeName, RequestContext};
 
@@ -185,7 +186,7 @@ pub fn newest_kind(datacenter: &Datacenter, members: &[Member]) -> u16 {
     let servers = servers
         .filter(|server| server.datacenter == *datacenter && server.status != MemberStatus::Left);
     let kinds = servers.filter_map(|server| server.commands);
-    kinds.min().unwrap_or(Operation::KIND_NEWEST)
+    kinds.min().unwrap_or(store::KIND_NEWEST)
 }
 
 /// Why a round was not completed. What it has changed stays, and the next round finds the rest.
@@ -284,7 +285,7 @@ impl<M: Members> Reconciler<M> {
 
     /// Whether a node was removed.
     async fn round(&mut self, reap: bool) -> Result<bool, RoundError> {
-        let (mut members, state) = (self.members.members(), self.reader.state());
+        let (mut members, state) = (self.members.members(), self.reader.catalog());
         // One of the voters is there besides this one, or it would not lead, and would be heard.
         let status = self.raft.status();
         let voters = status.servers.iter().filter(|server| server.voter);
@@ -347,10 +348,7 @@ impl<M: Members> Reconciler<M> {
 
     /// Proposes one command. The catalog's reason if it refused it.
     async fn write(&self, operations: &[Operation]) -> Result<Option<Refusal>, ProposeError> {
-        let command = Command {
-            request: rand::rng().random(),
-            operations: operations.to_vec(),
-        };
+        let command = Command::new(rand::rng().random(), operations.to_vec());
         let context = RequestContext::default();
         Ok(match self.raft.propose(&context, command).await? {
             Outcome::Applied { .. } => None,
@@ -360,7 +358,7 @@ impl<M: Members> Reconciler<M> {
 }
 
 /// The nodes that `operations` remove; not those that only give their name to another one.
-fn removals(operations: &[Operation], state: &State) -> Vec<Arc<NodeEntry>> {
+fn removals(operations: &[Operation], state: &Catalog) -> Vec<Arc<NodeEntry>> {
     let registered: BTreeSet<_> = (operations.iter())
         .filter_map(|operation| match operation {
             Operation::Register(registration) => Some(&registration.node.name),
@@ -429,7 +427,7 @@ fn node(operation: &Operation) -> Option<&NodeName> {
             | Deregistration::Service(name, _)
             | Deregistration::Check(name, _),
         ) => Some(name),
-        Operation::Locate(_) | Operation::Own(..) | Operation::Doubt(..) => None,
+        Operation::Own(..) | Operation::Doubt(..) => None,
     }
 }
 

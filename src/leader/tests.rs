@@ -4,6 +4,7 @@ use super::*;
 use crate::gossip::tags::Agent;
 use crate::metrics::Metrics;
 use crate::raft;
+use crate::store;
 use crate::store::catalog;
 use crate::types::{Address, MemberStatus, Meta, NodeId, Status};
 
@@ -77,7 +78,7 @@ struct Running {
 
 async fn running(interval: Duration, pool: &Told) -> Running {
     let tasks = Tasks::new();
-    let (writer, reader) = catalog::open_server();
+    let (writer, reader) = store::open_server();
     let proposer = raft::alone(writer, &Metrics::new(), &tasks).await;
     let (members, config) = (pool.clone(), config(interval));
     start(config, members, reader.clone(), proposer.clone(), &tasks);
@@ -90,7 +91,7 @@ async fn running(interval: Duration, pool: &Told) -> Running {
 
 impl Running {
     fn node(&self, name: &str) -> Option<Arc<NodeEntry>> {
-        self.reader.state().node(&name.parse().unwrap()).cloned()
+        self.reader.catalog().node(&name.parse().unwrap()).cloned()
     }
 
     fn status(&self, name: &str) -> Option<Status> {
@@ -152,10 +153,7 @@ async fn what_others_change_is_put_right_without_a_change_of_members() {
     running
         .eventually(|running| running.node("c1").is_some())
         .await;
-    let command = Command {
-        request: 0,
-        operations: vec![deregistration("c1")],
-    };
+    let command = Command::new(0, vec![deregistration("c1")]);
     let context = RequestContext::default();
     running.raft.propose(&context, command).await.unwrap();
     running
@@ -173,7 +171,7 @@ async fn a_large_pool_takes_many_commands() {
     running
         .eventually(|running| running.node("c999").is_some())
         .await;
-    assert_eq!(running.reader.state().nodes().count(), 1_000);
+    assert_eq!(running.reader.catalog().nodes().count(), 1_000);
     // The first is at index 2.
     let commands = running.reader.applied().0 - 1;
     assert_eq!(commands, 1_000_u64.div_ceil(OPERATIONS_MAX as u64));
@@ -243,7 +241,7 @@ async fn a_refusal_for_one_node_does_not_hold_up_the_others() {
 async fn what_could_not_be_written_is_tried_again_ever_later() {
     let pool = Told::new(&[client("c1")]);
     let raft_tasks = Tasks::new();
-    let (writer, reader) = catalog::open_server();
+    let (writer, reader) = store::open_server();
     let metrics = Metrics::new();
     let proposer = raft::alone(writer, &metrics, &raft_tasks).await;
     // Nobody orders commands any more.
@@ -321,10 +319,7 @@ async fn only_what_once_was_a_member_is_removed_from_the_catalog() {
             checks: vec![entry::health(true)],
         }))
     };
-    let command = Command {
-        request: 0,
-        operations: vec![node("copied"), node("c1")],
-    };
+    let command = Command::new(0, vec![node("copied"), node("c1")]);
     let context = RequestContext::default();
     running.raft.propose(&context, command).await.unwrap();
     running

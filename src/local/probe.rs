@@ -61,7 +61,7 @@ impl AliasProbe {
         };
         let state = self.api.excerpt(&context, Excerpt::Checks(&name)).await;
         let state = state.map_err(|error| error.to_string())?;
-        let Some(entry) = state.node(&name) else {
+        let Some(entry) = state.catalog.node(&name) else {
             return unknown(format!("Node {node} is not in the catalog"));
         };
         let of_node = entry.node_checks();

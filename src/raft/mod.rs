@@ -33,7 +33,7 @@ use tokio::sync::watch;
 
 use crate::metrics::Metrics;
 use crate::rpc::{ConnectionHandler, Tls};
-use crate::store::catalog::{Command, Outcome, Writer};
+use crate::store::{Command, Outcome, Writer};
 use crate::task::Tasks;
 use crate::types::{Consistency, Index, NodeId, RequestContext};
 

@@ -13,7 +13,7 @@ use openraft::raft::{
 use serde::{Deserialize, Serialize};
 
 use crate::rpc::Pending;
-use crate::store::catalog::Outcome;
+use crate::store::Outcome;
 use crate::types::{Consistency, Index};
 
 use super::snapshots::{Image, Incoming};

@@ -20,7 +20,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
 
 use crate::rpc::Pending;
-use crate::store::catalog::Outcome;
+use crate::store::Outcome;
 use crate::types::{Consistency, Index};
 
 use super::node::Node;

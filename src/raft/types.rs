@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::store::catalog::Outcome;
+use crate::store::Outcome;
 use crate::types::{Index, NodeId};
 
 openraft::declare_raft_types!(
@@ -84,7 +84,7 @@ pub enum Standing {
     Foreign,
 }
 
-/// A command in its stored form (`catalog::stored`): encoded once, then the same octets on the wire
+/// A command in its stored form (`store::stored`): encoded once, then the same octets on the wire
 /// and on the disk of every server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Proposal(pub(crate) Bytes);

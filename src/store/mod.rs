@@ -1,3 +1,256 @@
-//! The replicated state.
+//! The replicated state: the list of its tables.
+//!
+//! A table is a folder, and its lines in this file. Its type has `apply` for its own operations, and
+//! `react` if it follows another table. The arguments of `apply` say which tables it reads; it refuses
+//! before it changes anything. The other files here name no table.
+//!
+//! **Invariant**: applying reads no clock, random source or file, so all servers reach the same state.
 
 pub mod catalog;
+mod change;
+mod command;
+pub mod coordinate;
+mod reader;
+pub mod snapshot;
+pub mod stored;
+mod table;
+mod watch;
+mod writer;
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+// The catalog brings what is derived from a state for DNS, and the first sections of a snapshot.
+use self::catalog::index::DnsIndex as Projection;
+use self::catalog::snapshot as first_sections;
+use self::change::{At, Broken, Stop};
+use self::stored::{Decoder, Record, StoredError};
+use self::table::AnyTable;
+use crate::types::Index;
+
+pub use self::catalog::{open_client, open_server};
+pub use self::change::Names;
+pub use self::command::{Command, Outcome, UnknownKind};
+pub use self::reader::Reader;
+pub use self::table::{Row, Table};
+pub use self::watch::Watcher;
+pub use self::writer::{Corrupt, Recovery, Writer};
+
+/// Newest kind of operation that this release can apply. Servers tell it to each other by gossip.
+///
+/// Kinds count up, and no number is used twice. New tables and new operations take numbers from 16 on.
+pub const KIND_NEWEST: u16 = 6;
+
+/// All tables at one index. A clone shares the rows.
+#[derive(Clone, Debug, Default)]
+pub struct State {
+    applied: Index,
+    /// Nodes, service instances and checks.
+    pub catalog: Arc<catalog::Catalog>,
+    /// The places of nodes in the network.
+    pub coordinates: coordinate::Coordinates,
+}
+
+/// One change of one table.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Operation {
+    /// Changes the catalog.
+    Catalog(catalog::Operation),
+    /// Sets the coordinates of nodes.
+    Coordinate(Vec<coordinate::Location>),
+}
+
+/// The result of an operation that has one. Servers send it to each other: only append variants.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Reply {
+    /// Whether the condition of a check-and-set held.
+    Condition(bool),
+}
+
+/// The reason why a table refuses an operation. Only append variants, as with [`Reply`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error(transparent)]
+pub enum Refusal {
+    /// The catalog refuses.
+    Catalog(#[from] catalog::Refusal),
+}
+
+/// The part of the state that a long poll can see.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Scope {
+    /// Entries of the catalog, which keeps its own indexes.
+    Catalog(catalog::WatchKey),
+    /// Rows of any [`Table`].
+    Names(Names),
+}
+
+impl Operation {
+    /// Gives the number by which a server knows whether it can apply the operation.
+    pub fn kind(&self) -> u16 {
+        match self {
+            Self::Catalog(operation) => operation.kind(),
+            Self::Coordinate(_) => coordinate::KIND,
+        }
+    }
+
+    fn put_fields(&self, fields: &mut Record<'_>) {
+        match self {
+            Self::Catalog(operation) => operation.put_fields(fields),
+            Self::Coordinate(locations) => fields.required(locations),
+        }
+    }
+
+    fn take_fields(kind: u16, fields: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        match kind {
+            coordinate::KIND => fields.required().map(Self::Coordinate),
+            _ => catalog::Operation::take_fields(kind, fields).map(Self::Catalog),
+        }
+    }
+
+    /// Leaves out optional parts that are newer than the kind `newest`; returns whether any part is left.
+    fn reduce_to(&mut self, newest: u16) -> bool {
+        let Self::Catalog(operation) = self else {
+            return true;
+        };
+        operation.reduce_to(newest);
+        !operation.is_beyond(newest)
+    }
+
+    /// Whether the operation can only refuse, and never changes anything.
+    fn is_guard(&self) -> bool {
+        matches!(self, Self::Catalog(catalog::Operation::Own(..)))
+    }
+}
+
+impl State {
+    /// Gives the position in the log up to which everything is applied.
+    pub fn applied(&self) -> Index {
+        self.applied
+    }
+
+    /// Gives the last index that changed `scope`; at least 1.
+    pub fn index_of(&self, scope: &Scope) -> Index {
+        match scope {
+            Scope::Catalog(key) => self.catalog.index_of(key),
+            Scope::Names(names) => self
+                .tables()
+                .map(|table| table.index_of(names))
+                .fold(Index(1), Index::max),
+        }
+    }
+
+    /// Lists each [`Table`], by ascending number.
+    fn tables(&self) -> impl Iterator<Item = &dyn AnyTable> {
+        let Self {
+            applied: _,
+            catalog: _,
+            coordinates,
+        } = self;
+        [coordinates as &dyn AnyTable].into_iter()
+    }
+
+    fn tables_mut(&mut self) -> impl Iterator<Item = &mut dyn AnyTable> {
+        let Self {
+            applied: _,
+            catalog: _,
+            coordinates,
+        } = self;
+        [coordinates as &mut dyn AnyTable].into_iter()
+    }
+
+    /// Applies one operation, after which the other tables react. Readers see `published` meanwhile.
+    fn apply(
+        &mut self,
+        operation: Operation,
+        published: &Self,
+        changes: &mut Changes,
+    ) -> Result<Option<Reply>, Stop<Refusal>> {
+        let at = &mut At {
+            index: self.applied,
+            changed: &mut changes.names,
+        };
+        let reply = match operation {
+            Operation::Catalog(operation) => {
+                let catalog = Arc::make_mut(&mut self.catalog);
+                catalog
+                    .apply(
+                        operation,
+                        at.index,
+                        &published.catalog,
+                        &mut changes.catalog,
+                    )
+                    .map_err(Stop::widen)?;
+                None
+            }
+            Operation::Coordinate(locations) => {
+                self.coordinates.apply(locations, &self.catalog, at);
+                None
+            }
+        };
+        for event in changes.catalog.events.drain(..) {
+            self.coordinates.react(&event, at);
+        }
+        Ok(reply)
+    }
+
+    /// Brings `projection` from the state `published` to this one.
+    fn project(
+        &self,
+        published: &Self,
+        changes: &Changes,
+        projection: &Projection,
+    ) -> Result<(), Broken> {
+        projection.follow(&published.catalog, &self.catalog, &changes.catalog)
+    }
+
+    /// Fills an empty `projection`.
+    fn project_whole(&self, projection: &Projection) {
+        projection.fill(&self.catalog);
+    }
+
+    /// Makes this state, from a snapshot, the successor of `published`; returns what to project.
+    fn succeed(&mut self, published: &Self) -> Changes {
+        Changes {
+            catalog: catalog::succeed(&published.catalog, Arc::make_mut(&mut self.catalog)),
+            names: Vec::new(),
+        }
+    }
+}
+
+/// The changes of a batch of commands.
+#[derive(Debug, Default)]
+struct Changes {
+    catalog: catalog::Changes,
+    names: Vec<Names>,
+}
+
+impl Changes {
+    /// Lists the scopes that may see a change, some of them several times.
+    fn into_scopes(self) -> impl Iterator<Item = Scope> {
+        let names = self.names.into_iter().flat_map(Names::enclosing);
+        self.catalog
+            .keys
+            .into_iter()
+            .map(Scope::Catalog)
+            .chain(names.map(Scope::Names))
+    }
+}
+
+impl From<catalog::Operation> for Operation {
+    fn from(operation: catalog::Operation) -> Self {
+        Self::Catalog(operation)
+    }
+}
+
+impl From<catalog::WatchKey> for Scope {
+    fn from(key: catalog::WatchKey) -> Self {
+        Self::Catalog(key)
+    }
+}
+
+impl From<Names> for Scope {
+    fn from(names: Names) -> Self {
+        Self::Names(names)
+    }
+}

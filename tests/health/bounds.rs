@@ -10,7 +10,7 @@ use herald::health::{Mechanism, Settings};
 use herald::local::{self, CheckDefinition, Limits, Local};
 use herald::metrics::Metrics;
 use herald::raft;
-use herald::store::catalog;
+use herald::store;
 use herald::task::Tasks;
 use herald::types::{Meta, NodeId, Status};
 use tokio::io::AsyncReadExt as _;
@@ -28,7 +28,7 @@ struct Node {
 impl Node {
     async fn start(limits: Limits) -> Self {
         let (metrics, tasks) = (Metrics::new(), Tasks::new());
-        let (writer, reader) = catalog::open_server();
+        let (writer, reader) = store::open_server();
         let proposer = raft::alone(writer, &metrics, &tasks).await;
         let bounds = api::Config {
             datacenter: "dc1".parse().unwrap(),

@@ -11,7 +11,8 @@ use herald::gossip::serf::UserEvent;
 use herald::gossip::tags;
 use herald::log::Monitor;
 use herald::metrics::Metrics;
-use herald::store::catalog::{self, Operation, Reader};
+use herald::store;
+use herald::store::Reader;
 use herald::task::Tasks;
 use herald::types::{Member, MemberStatus, Meta, NodeId};
 use herald::{events, http, leader, local, raft};
@@ -87,7 +88,7 @@ fn members(node: &herald::types::Node) -> Arc<[Member]> {
             bootstrap: true,
             expect: 0,
             tls: false,
-            commands: Operation::KIND_NEWEST,
+            commands: store::KIND_NEWEST,
         }),
     };
     let member = Member {
@@ -115,7 +116,7 @@ impl Node {
     /// Starts with the defaults; its own entries are in the catalog.
     pub(crate) async fn start() -> Self {
         let (metrics, tasks) = (Metrics::new(), Tasks::new());
-        let (writer, reader) = catalog::open_server();
+        let (writer, reader) = store::open_server();
         let proposer = raft::alone(writer, &metrics, &tasks).await;
         let bounds = api::Config {
             datacenter: "dc1".parse().unwrap(),

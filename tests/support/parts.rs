@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use herald::api::{self, Api};
+use herald::api::{self, AllowAll, Api, Authorizer};
 use herald::control::{Control, Description, LeaveError, Leaving, ReloadError, Reloading};
 use herald::gossip::membership::Membership;
 use herald::gossip::serf::UserEvent;
 use herald::log::Monitor;
 use herald::metrics::Metrics;
-use herald::store::catalog;
+use herald::store;
 use herald::task::Tasks;
 use herald::types::{Member, MemberStatus, Meta, NodeId};
 use herald::{events, http, local, raft};
@@ -100,13 +100,18 @@ impl Parts {
     /// Starts with other bounds, or in development mode.
     pub(crate) async fn start_with(config: http::Config, development: bool) -> Self {
         let heard = broadcast::channel(1).1;
-        Self::start_as(config, development, None, heard).await
+        Self::start_as(config, development, None, heard, Arc::new(AllowAll)).await
     }
 
     /// Starts with the defaults, in these pools; a server if it is in a WAN pool.
     pub(crate) async fn start_in(membership: Membership) -> Self {
         let heard = membership.lan.events();
-        Self::start_as(config(), false, Some(membership), heard).await
+        Self::start_as(config(), false, Some(membership), heard, Arc::new(AllowAll)).await
+    }
+
+    /// Starts with the defaults, behind `authorizer`.
+    pub(crate) async fn guarded_by(authorizer: Arc<dyn Authorizer>) -> Self {
+        Self::start_as(config(), false, None, broadcast::channel(1).1, authorizer).await
     }
 
     async fn start_as(
@@ -114,9 +119,10 @@ impl Parts {
         development: bool,
         membership: Option<Membership>,
         heard: broadcast::Receiver<UserEvent>,
+        authorizer: Arc<dyn Authorizer>,
     ) -> Self {
         let (metrics, tasks) = (Metrics::new(), Tasks::new());
-        let (writer, reader) = catalog::open_server();
+        let (writer, reader) = store::open_server();
         let proposer = raft::alone(writer, &metrics, &tasks).await;
         let bounds = api::Config {
             datacenter: "dc1".parse().unwrap(),
@@ -136,7 +142,9 @@ impl Parts {
         };
         let monitor = Monitor::default();
         let local = local_elsewhere(&bounds, &metrics, &tasks).await;
-        let api = Api::new(bounds, reader, proposer).in_pools(membership.clone());
+        let api = Api::new(bounds, reader, proposer)
+            .in_pools(membership.clone())
+            .guarded_by(authorizer);
         api.write_locations(Duration::from_millis(10), &metrics, &tasks);
         let dependencies = http::Dependencies {
             events: events::start(heard, local.clone(), &tasks),
@@ -171,7 +179,7 @@ impl Drop for Parts {
 
 /// Services of the node that sync to a catalog of their own: the API's stays empty.
 async fn local_elsewhere(bounds: &api::Config, metrics: &Metrics, tasks: &Tasks) -> local::Local {
-    let (writer, reader) = catalog::open_server();
+    let (writer, reader) = store::open_server();
     let proposer = raft::alone(writer, metrics, tasks).await;
     let loopback = [127, 0, 0, 1].into();
     let name = "n1".parse().unwrap();

@@ -1,6 +1,6 @@
 //! Registrations as they come, from HTTP or from an agent: decoded, then checked.
 
-use crate::store::catalog::{Deregistration, Registration, State};
+use crate::store::catalog::{Catalog, Deregistration, Registration};
 use crate::types::{
     Address, Check, CheckDefinition, CheckType, Datacenter, Meta, NameError, Node, NodeId,
     NodeIdError, NodeName, Rest, Service, ServiceId, Status, StatusError, TaggedAddress, Weights,
@@ -277,7 +277,7 @@ fn datacenter(name: Option<&str>) -> Result<Option<Datacenter>, RegisterError> {
 
 /// Says in the log which names of a registration clients will have trouble with; once for each
 /// name, not at every write: only what `known`, the catalog so far, does not have.
-pub(super) fn warn_of_names(registration: &Registration, known: &State) {
+pub(super) fn warn_of_names(registration: &Registration, known: &Catalog) {
     let node = &registration.node.name;
     if known.node(node).is_none() && !node.as_str().split('.').all(is_dns_label) {
         tracing::warn!(

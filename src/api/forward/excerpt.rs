@@ -4,7 +4,7 @@ use super::Remote;
 use crate::api::methods::{catalog, health, internal};
 use crate::api::wire::{NodeRequest, Rows, encode, read_answer};
 use crate::api::{MethodError, Read as _, ReadMeta};
-use crate::store::catalog::State;
+use crate::store::State;
 use crate::store::catalog::fragment::Fragment;
 use crate::types::{NodeName, RequestContext};
 
@@ -53,6 +53,6 @@ impl Remote {
         };
         let octets = self.read(context, method, &request).await?;
         let meta = ReadMeta::from(read_answer(&octets, rows, &mut fragment)?);
-        Ok((fragment.finish(meta.index), meta))
+        Ok((State::of(fragment.finish(meta.index), meta.index), meta))
     }
 }

@@ -14,7 +14,7 @@ use crate::api::{MethodError, Read as _, ReadMeta};
 use crate::clock;
 use crate::msgpack::Reader;
 use crate::rpc::{CallError, CallerError, Pending};
-use crate::store::catalog::State;
+use crate::store::catalog::Catalog;
 use crate::store::catalog::fragment::Fragment;
 use crate::store::catalog::state::AddressOwner;
 use crate::types::{Consistency, Index, NodeName, RequestContext, ServiceName};
@@ -108,7 +108,7 @@ impl Remote {
         request: &[u8],
         rows: Rows,
         how: &How,
-    ) -> Result<(State, Picture), MethodError> {
+    ) -> Result<(Catalog, Picture), MethodError> {
         let context = RequestContext {
             consistency: how.consistency,
             index: Some(how.index),

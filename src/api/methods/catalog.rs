@@ -12,7 +12,9 @@ use crate::api::wire::{
     ServiceRequest, Text,
 };
 use crate::filter::{CatalogRow, NodeRow, RowKind, ServiceRow};
-use crate::store::catalog::{NodeEntry, State, WatchKey};
+use crate::store::Scope;
+use crate::store::State;
+use crate::store::catalog::{NodeEntry, WatchKey};
 use crate::types::{Address, Datacenter};
 
 /// Lists the names of the datacenters, the nearest first.
@@ -48,12 +50,12 @@ impl Read for ListNodes {
         Ok(Self(selection))
     }
 
-    fn scopes(&self, _: &State) -> Vec<WatchKey> {
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         vec![WatchKey::Nodes]
     }
 
     fn size(&self, state: &State) -> usize {
-        self.0.weigh(state.node_count())
+        self.0.weigh(state.catalog.node_count())
     }
 
     fn rows<'a>(
@@ -61,7 +63,7 @@ impl Read for ListNodes {
         state: &'a State,
         datacenter: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        let nodes = state.nodes().filter(|entry| {
+        let nodes = state.catalog.nodes().filter(|entry| {
             let node = &entry.node;
             self.0.takes_node(node) && self.0.takes_row(&NodeRow { node, datacenter })
         });
@@ -89,7 +91,7 @@ impl Read for ListServices {
         Ok(Self(selection))
     }
 
-    fn scopes(&self, _: &State) -> Vec<WatchKey> {
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         self.0.keys_of_services()
     }
 
@@ -107,11 +109,12 @@ impl Read for ListServices {
             let owned =
                 |tags: Vec<Arc<str>>| tags.iter().map(|tag| tag.to_string().into()).collect();
             state
+                .catalog
                 .services()
                 .map(|entry| (entry.name.as_str().into(), owned(entry.tags())))
                 .collect()
         };
-        std::iter::once(Map(state.turned(services.into_iter()).collect()))
+        std::iter::once(Map(state.catalog.turned(services.into_iter()).collect()))
     }
 
     /// Consul 1.8 ignores the filter of this method.
@@ -134,12 +137,12 @@ impl Read for ServiceList {
         Ok(Self)
     }
 
-    fn scopes(&self, _: &State) -> Vec<WatchKey> {
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         vec![WatchKey::Services]
     }
 
     fn size(&self, state: &State) -> usize {
-        state.service_count()
+        state.catalog.service_count()
     }
 
     fn rows<'a>(
@@ -147,7 +150,7 @@ impl Read for ServiceList {
         state: &'a State,
         _: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        state.services().map(|entry| Named {
+        state.catalog.services().map(|entry| Named {
             name: entry.name.as_str().into(),
         })
     }
@@ -178,7 +181,7 @@ impl Read for ServiceNodes {
         Ok(Self { service, address })
     }
 
-    fn scopes(&self, _: &State) -> Vec<WatchKey> {
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         if self.address.is_some() {
             return vec![WatchKey::Services, WatchKey::Nodes];
         }
@@ -233,7 +236,7 @@ impl Read for NodeServices {
         OneNode::new(request).map(Self)
     }
 
-    fn scopes(&self, state: &State) -> Vec<WatchKey> {
+    fn scopes(&self, state: &State) -> Vec<impl Into<Scope>> {
         self.0.scopes(state)
     }
 
@@ -271,7 +274,7 @@ impl Read for NodeServiceList {
         OneNode::new(request).map(Self)
     }
 
-    fn scopes(&self, state: &State) -> Vec<WatchKey> {
+    fn scopes(&self, state: &State) -> Vec<impl Into<Scope>> {
         self.0.scopes(state)
     }
 
@@ -307,7 +310,7 @@ impl Read for GatewayServices {
         Ok(Self)
     }
 
-    fn scopes(&self, _: &State) -> Vec<WatchKey> {
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         vec![WatchKey::Services]
     }
 

@@ -18,7 +18,7 @@ use crate::metrics::Metrics;
 use crate::msgpack::{Reader, Writer};
 use crate::raft;
 use crate::rpc::{Answered, Call, Service as _};
-use crate::store::catalog::{Operation, open_server};
+use crate::store::open_server;
 use crate::task::Tasks;
 use crate::types::{Index, RequestContext};
 
@@ -113,10 +113,10 @@ impl Fixture {
         answer.unwrap_or_else(|fault| panic!("{method}: {fault}"))
     }
 
-    pub(super) async fn write(&self, operation: Operation) -> Index {
+    pub(super) async fn write(&self, operation: impl Into<crate::store::Operation>) -> Index {
         let context = RequestContext::default();
-        let api = &self.methods.api;
-        api.apply(&context, vec![operation]).await.unwrap()
+        let server = self.methods.api.server().unwrap();
+        server.commit(&context, vec![operation]).await.unwrap().0
     }
 }
 

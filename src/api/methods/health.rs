@@ -6,7 +6,9 @@ use crate::api::method::Read;
 use crate::api::selection::{HealthFilter, Selection, hides_doubted};
 use crate::api::wire::{CheckServiceNode, HealthCheck, NodeRequest, ServiceRequest, StateRequest};
 use crate::filter::{HealthRow, RowKind, check_row};
-use crate::store::catalog::{CheckEntry, NodeEntry, State, WatchKey};
+use crate::store::Scope;
+use crate::store::State;
+use crate::store::catalog::{CheckEntry, NodeEntry, WatchKey};
 use crate::types::{Datacenter, NodeName, Status};
 
 /// Lists the instances of a service with their nodes and checks.
@@ -32,7 +34,7 @@ impl Read for ServiceNodes {
         })
     }
 
-    fn scopes(&self, _: &State) -> Vec<WatchKey> {
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         vec![self.service.key(WatchKey::ServiceHealth)]
     }
 
@@ -93,13 +95,13 @@ impl Read for NodeChecks {
         })
     }
 
-    fn scopes(&self, _: &State) -> Vec<WatchKey> {
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         let name = self.name.clone();
         vec![name.map_or(WatchKey::Nodes, WatchKey::NodeChecks)]
     }
 
     fn size(&self, state: &State) -> usize {
-        let entry = self.name.as_ref().and_then(|name| state.node(name));
+        let entry = self.name.as_ref().and_then(|name| state.catalog.node(name));
         self.selection
             .weigh(entry.map_or(0, |entry| entry.checks().count()))
     }
@@ -109,7 +111,7 @@ impl Read for NodeChecks {
         state: &'a State,
         _: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        let node = self.name.iter().filter_map(|name| state.node(name));
+        let node = self.name.iter().filter_map(|name| state.catalog.node(name));
         let checks = node.flat_map(|node| node.checks().map(|check| (&**node, &**check)));
         select(&self.selection, state, checks)
     }
@@ -129,7 +131,7 @@ impl Read for ServiceChecks {
         OneService::new(request, RowKind::Check).map(Self)
     }
 
-    fn scopes(&self, _: &State) -> Vec<WatchKey> {
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         self.0.selection.keys(self.0.key(WatchKey::ServiceChecks))
     }
 
@@ -173,7 +175,7 @@ impl Read for ChecksInState {
         })
     }
 
-    fn scopes(&self, _: &State) -> Vec<WatchKey> {
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         self.selection.keys(WatchKey::Checks)
     }
 
@@ -183,6 +185,7 @@ impl Read for ChecksInState {
         _: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         let checks = state
+            .catalog
             .nodes()
             .flat_map(|node| node.checks().map(|check| (&**node, &**check)));
         let checks = checks

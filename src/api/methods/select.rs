@@ -4,7 +4,8 @@ use crate::api::MethodError;
 use crate::api::selection::{Selection, find_node, instances_of};
 use crate::api::wire::{NodeRequest, ServiceRequest};
 use crate::filter::RowKind;
-use crate::store::catalog::{Instance, NodeEntry, State, WatchKey};
+use crate::store::State;
+use crate::store::catalog::{Instance, NodeEntry, WatchKey};
 use crate::types::{NodeName, ServiceName};
 
 /// A request for instances of one service.
@@ -54,7 +55,10 @@ impl OneService {
     }
 
     pub(super) fn size(&self, state: &State) -> usize {
-        let entry = self.name.as_ref().and_then(|name| state.service(name));
+        let entry = self
+            .name
+            .as_ref()
+            .and_then(|name| state.catalog.service(name));
         self.selection.weigh(entry.map_or(0, |entry| entry.len()))
     }
 
@@ -114,6 +118,7 @@ pub(super) fn node_name(request: &NodeRequest<'_>) -> Result<Option<NodeName>, M
 /// Gives every instance with its node, by node and id.
 pub(super) fn all_instances(state: &State) -> impl Iterator<Item = (&NodeEntry, &Instance)> {
     state
+        .catalog
         .nodes()
         .flat_map(|node| node.instances().map(|instance| (&**node, &**instance)))
 }

@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::error::MethodError;
 use super::wire::{Map, QueryOptions, QuerySource, Text};
 use crate::filter::{CatalogRow, Filter, NodeRow, Row, RowKind, ServiceRow};
-use crate::store::catalog::{Instance, NodeEntry, State, WatchKey};
+use crate::store::State;
+use crate::store::catalog::{Instance, NodeEntry, WatchKey};
 use crate::types::{Datacenter, Node, NodeId, NodeName, ServiceName, Status};
 
 /// Which instances a read shows by their health. The checks of the node count like their own.
@@ -102,7 +103,7 @@ impl Selection {
         rows: impl Iterator<Item = T> + 'a,
         node: impl Fn(&T) -> &NodeEntry,
     ) -> Box<dyn Iterator<Item = T> + 'a> {
-        let place = |name: &NodeName| Some(state.node(name)?.location.as_ref()?.coordinate);
+        let place = |name: &NodeName| Some(state.coordinates.of(name)?.value.coordinate);
         let Some(origin) = self.near.as_ref().and_then(place) else {
             return Box::new(rows);
         };
@@ -151,7 +152,10 @@ impl Selection {
         datacenter: &Datacenter,
     ) -> BTreeMap<&'a str, BTreeSet<&'a str>> {
         let mut tags: BTreeMap<&ServiceName, BTreeSet<&str>> = BTreeMap::new();
-        let nodes = state.nodes().filter(|entry| self.takes_node(&entry.node));
+        let nodes = state
+            .catalog
+            .nodes()
+            .filter(|entry| self.takes_node(&entry.node));
         let instances = nodes.flat_map(|node| node.instances().map(move |it| (node, it)));
         let matches = instances.filter(|(entry, instance)| {
             self.takes_row(&CatalogRow {
@@ -206,14 +210,14 @@ pub(crate) fn hides_doubted<'a>(
         let mut checks = node.node_checks().chain(&instance.checks);
         !node.doubted && checks.all(|entry| entry.check.status == Status::Passing)
     };
-    state.doubted_count() > 0 && rows.any(is_healthy)
+    state.catalog.doubted_count() > 0 && rows.any(is_healthy)
 }
 
 /// The node with this name, else the one with this id.
 pub(crate) fn find_node<'a>(state: &'a State, asked: &str) -> Option<&'a NodeEntry> {
     let by_name = asked.parse::<NodeName>().ok();
-    let by_name = by_name.and_then(|name| state.node(&name));
-    let by_id = || state.node_by_id(asked.parse::<NodeId>().ok()?);
+    let by_name = by_name.and_then(|name| state.catalog.node(&name));
+    let by_id = || state.catalog.node_by_id(asked.parse::<NodeId>().ok()?);
     by_name.or_else(by_id).map(|entry| &**entry)
 }
 
@@ -222,9 +226,9 @@ pub(crate) fn instances_of<'a>(
     state: &'a State,
     name: &ServiceName,
 ) -> impl Iterator<Item = (&'a NodeEntry, &'a Instance)> + use<'a> {
-    let entries = state.service(name).into_iter();
+    let entries = state.catalog.service(name).into_iter();
     let instances = entries.flat_map(|entry| entry.instances());
-    instances.filter_map(|instance| Some((&**state.node(&instance.node)?, &**instance)))
+    instances.filter_map(|instance| Some((&**state.catalog.node(&instance.node)?, &**instance)))
 }
 
 #[cfg(test)]

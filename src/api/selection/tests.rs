@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use super::*;
 use crate::filter::{RowKind, ServiceRow};
-use crate::store::catalog::{Command, Location, Operation, Registration, open_server};
+use crate::store::catalog::{Operation, Registration};
+use crate::store::coordinate::Location;
+use crate::store::{Command, open_server};
 use crate::types::{Address, Check, CheckType, Coordinate, Meta, Service, Weights};
 
 /// A node with an instance of `web` with this tag, and a check on each with these states.
@@ -60,15 +62,12 @@ fn place(node: &str, seconds: f64) -> Location {
 fn state() -> Arc<State> {
     let (mut writer, reader) = open_server();
     let operations = vec![
-        registration("a", "V1", [Status::Passing, Status::Warning]),
-        registration("b", "v2", [Status::Passing; 2]),
-        registration("c", "v1", [Status::Critical, Status::Passing]),
-        Operation::Locate(vec![place("a", 1.0), place("b", 0.0)]),
+        registration("a", "V1", [Status::Passing, Status::Warning]).into(),
+        registration("b", "v2", [Status::Passing; 2]).into(),
+        registration("c", "v1", [Status::Critical, Status::Passing]).into(),
+        crate::store::Operation::Coordinate(vec![place("a", 1.0), place("b", 0.0)]),
     ];
-    let command = Command {
-        request: 1,
-        operations,
-    };
+    let command = Command::new(1, operations);
     writer
         .apply(vec![(crate::types::Index(1), command)])
         .unwrap();

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::clock;
 use crate::metrics::Metrics;
-use crate::store::catalog::Reader;
+use crate::store::Reader;
 use crate::task::Tasks;
 use crate::types::{Consistency, Index, SERVERS_SERVICE};
 

@@ -32,7 +32,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::MethodError;
 use crate::metrics::Metrics;
-use crate::store::catalog::{Reader, Writer};
+use crate::store::{Reader, Writer};
 use crate::task::Tasks;
 use crate::types::{NodeName, ServiceName};
 

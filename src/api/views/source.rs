@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::Wanted;
 use crate::api::MethodError;
 use crate::rpc::Pending;
-use crate::store::catalog::State;
+use crate::store::catalog::Catalog;
 use crate::store::catalog::state::AddressOwner;
 use crate::types::{Consistency, Index, Node};
 
@@ -48,7 +48,7 @@ pub(in crate::api) struct Picture {
 #[derive(Clone, Debug)]
 pub(in crate::api) enum Content {
     /// A service: all of its instances, with their nodes and all checks that decide about them.
-    Service(Box<State>),
+    Service(Box<Catalog>),
     /// A node.
     Node(Arc<Node>),
     /// Who has an address.

@@ -10,8 +10,8 @@ use super::*;
 use crate::clock;
 use crate::rpc::Pending;
 use crate::store::catalog::fragment::{Fragment, Stamps};
-use crate::store::catalog::open_client;
 use crate::store::catalog::state::AddressOwner;
+use crate::store::open_client;
 use crate::types::{Address, Index, Meta, Node, Service, Weights};
 
 /// Servers that have services with one instance each.
@@ -123,7 +123,7 @@ fn node() -> Node {
     }
 }
 
-fn state_of(name: &ServiceName, port: u16) -> crate::store::catalog::State {
+fn state_of(name: &ServiceName, port: u16) -> crate::store::catalog::Catalog {
     let service = Service {
         id: name.as_str().parse().unwrap(),
         name: name.clone(),

@@ -4,7 +4,6 @@ use serde::{Serialize, Serializer};
 
 use super::{Decode, DecodeError, Encode, QueryMeta, Text, record};
 use crate::msgpack::{Reader, Writer};
-use crate::store::catalog::NodeEntry;
 use crate::types::Coordinate;
 
 /// The numbers of a place: as many as there are dimensions, or any other number of them, of which
@@ -123,12 +122,6 @@ impl LocationRecord {
             node: node.into(),
             segment: String::new(),
         }
-    }
-
-    /// `None` for a node whose coordinate nobody has told.
-    pub(crate) fn of(entry: &NodeEntry) -> Option<Self> {
-        let location = entry.location.as_ref()?;
-        Some(Self::new(entry.node.name.as_str(), &location.coordinate))
     }
 }
 

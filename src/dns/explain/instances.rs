@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use crate::store::catalog::index::{Exclusion, Family, InstanceView, Target, eligibility};
-use crate::store::catalog::{CheckEntry, Instance, NodeEntry, State};
+use crate::store::catalog::{Catalog, CheckEntry, Instance, NodeEntry};
 use crate::types::{CheckId, NODE_MAINTENANCE, ServiceName, Status};
 
 use super::super::encode::rtype;
@@ -76,7 +76,7 @@ impl Instances {
 
 /// Goes through all instances of the service; `None` if there is none of that name. Keeps what is
 /// shown and one entry for each record, however many instances there are.
-pub(super) fn report(state: &State, asked: &Asked<'_>) -> Option<Instances> {
+pub(super) fn report(state: &Catalog, asked: &Asked<'_>) -> Option<Instances> {
     let name: ServiceName = asked.denoted.name.parse().ok()?;
     let service = state.service(&name)?;
     let candidates = || {

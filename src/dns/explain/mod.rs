@@ -207,7 +207,7 @@ impl Explainer {
         let replies = answers::ask_all(&sources, &self.help, question).await;
         let mut tools = Tools::new(sources.catalog.clone(), sources.unencodable.clone(), None);
         let state = sources.catalog.state();
-        let loaded = sources.freshness.is_loaded().then_some(&*state);
+        let loaded = sources.freshness.is_loaded().then_some(&*state.catalog);
         let rule = rule::find(&context, &mut tools, loaded, &name);
         let instances = rule.service.as_ref().and_then(|denoted| {
             let asked = instances::Asked {
@@ -216,7 +216,7 @@ impl Explainer {
                 qtype: question.qtype(),
                 type_text: question.record_type.to_string(),
             };
-            instances::report(&state, &asked)
+            instances::report(&state.catalog, &asked)
         });
         let possible = instances.as_ref().map(Instances::records);
         let (answers, records) = answers::describe(&replies, &settings, question.qtype(), possible);

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use crate::store::catalog::State;
+use crate::store::catalog::Catalog;
 use crate::store::catalog::state::AddressOwner;
 use crate::types::NodeName;
 
@@ -75,7 +75,7 @@ impl Rule {
 pub(super) fn find(
     context: &Context<'_>,
     tools: &mut Tools,
-    state: Option<&State>,
+    state: Option<&Catalog>,
     name: &Name,
 ) -> Rule {
     let settings = context.settings;
@@ -100,7 +100,7 @@ pub(super) fn find(
 fn below_zone(
     context: &Context<'_>,
     tools: &mut Tools,
-    state: Option<&State>,
+    state: Option<&Catalog>,
     name: &Name,
     zone: &Zone,
 ) -> Rule {
@@ -167,7 +167,7 @@ fn complaint(flaw: Flaw, settings: &Settings) -> String {
     }
 }
 
-fn node_name(settings: &Settings, tools: &mut Tools, state: &State, wire: &[u8]) -> Rule {
+fn node_name(settings: &Settings, tools: &mut Tools, state: &Catalog, wire: &[u8]) -> Rule {
     let mut dotted = Dotted::default();
     let joined = dotted.join(wire).map(text_of);
     let asked = joined.unwrap_or_default();
@@ -210,7 +210,7 @@ fn node_name(settings: &Settings, tools: &mut Tools, state: &State, wire: &[u8])
 fn service_name(
     context: &Context<'_>,
     tools: &mut Tools,
-    state: &State,
+    state: &Catalog,
     name: &Name,
     labels: usize,
     implied: bool,
@@ -263,7 +263,7 @@ fn service_name(
 /// No such service, or none of its instances has the tags.
 fn missing_service(
     settings: &Settings,
-    state: &State,
+    state: &Catalog,
     name: &Name,
     labels: usize,
     implied: bool,

@@ -12,9 +12,8 @@ use prometheus_client::metrics::counter::Counter;
 use crate::dns::{
     Freshness, Handler, Options, Received, Reply, Responder, Settings, Sources, Transport,
 };
-use crate::store::catalog::{
-    Command, Deregistration, Operation, Outcome, Registration, Writer, open_server,
-};
+use crate::store::catalog::{Deregistration, Operation, Registration};
+use crate::store::{Command, Outcome, Writer, open_server};
 use crate::types::{
     Address, Check, CheckType, Index, Meta, Node, Service, Status, TaggedAddress, Weights,
 };
@@ -242,12 +241,9 @@ impl World {
 
     pub(in crate::dns) fn apply(&mut self, operations: Vec<Operation>) {
         let index = Index(self.writer.applied().0 + 1);
-        let command = Command {
-            request: 0,
-            operations,
-        };
+        let command = Command::new(0, operations);
         let outcomes = self.writer.apply(vec![(index, command)]).unwrap();
-        assert_eq!(outcomes, [Outcome::Applied { index }]);
+        assert_eq!(outcomes, [Outcome::applied(index)]);
     }
 
     /// Registers a node.

@@ -23,7 +23,8 @@ use crate::clock;
 use crate::gossip::pool::Pool;
 use crate::gossip::swim::{Verdict, WitnessInput};
 use crate::raft::{ProposeError, Raft};
-use crate::store::catalog::{Command, NodeEntry, Operation, Reader};
+use crate::store::catalog::{NodeEntry, Operation};
+use crate::store::{Command, Reader};
 use crate::task::Tasks;
 use crate::types::{MemberStatus, NodeName, RequestContext, SERF_HEALTH, Status};
 
@@ -119,7 +120,7 @@ impl<P: Witness> Doubter<P> {
         while status.wait_for(|status| status.leads()).await.is_ok() {
             let mut damping = Damping::default();
             while self.raft.status().leads() {
-                if self.reader.state().doubted_count() > 0 || damping.has_doubts() {
+                if self.reader.catalog().doubted_count() > 0 || damping.has_doubts() {
                     self.review(&mut damping).await;
                 }
                 tokio::time::sleep(REVIEW).await;
@@ -130,7 +131,7 @@ impl<P: Witness> Doubter<P> {
 
     /// Has the pool await the doubted nodes that may return, and ends doubts that gossip has settled.
     async fn review(&self, damping: &mut Damping) {
-        let (members, state, now) = (self.pool.members(), self.reader.state(), clock::now());
+        let (members, state, now) = (self.pool.members(), self.reader.catalog(), clock::now());
         let statuses: HashMap<_, _> = members.iter().map(|it| (&*it.name, it.status)).collect();
         let doubted: Vec<_> = state.nodes().filter(|it| it.doubted).cloned().collect();
         drop(state);
@@ -159,7 +160,7 @@ impl<P: Witness> Doubter<P> {
     /// Writes for each node whether it is doubted, where that is news. Does not retry: the next missed
     /// probe or review comes to the same result. Returns whether the log took them.
     async fn write(&self, doubts: BTreeMap<NodeName, bool>) -> bool {
-        let state = self.reader.state();
+        let state = self.reader.catalog();
         let is_news = |(name, doubted): &(NodeName, bool)| {
             state.node(name).is_some_and(|it| it.doubted != *doubted)
         };
@@ -182,10 +183,7 @@ impl<P: Witness> Doubter<P> {
         if operations.iter().any(|it| it.is_beyond(newest)) {
             return Ok(());
         }
-        let command = Command {
-            request: rand::rng().random(),
-            operations,
-        };
+        let command = Command::new(rand::rng().random(), operations);
         let context = RequestContext {
             deadline: Some(WRITE_DEADLINE),
             ..RequestContext::default()

@@ -9,7 +9,8 @@ use super::*;
 use crate::leader::fixture::{server, with};
 use crate::metrics::Metrics;
 use crate::raft;
-use crate::store::catalog::{self, Registration};
+use crate::store;
+use crate::store::catalog::Registration;
 use crate::types::{Address, Member, Meta, Node};
 
 fn name(text: &str) -> NodeName {
@@ -98,7 +99,7 @@ impl Witness for Scripted {
 #[tokio::test]
 async fn a_doubt_ends_with_an_answer_and_not_because_nobody_says_anything() {
     let (tasks, own) = (Tasks::new(), server(1, 0));
-    let (writer, reader) = catalog::open_server();
+    let (writer, reader) = store::open_server();
     let raft = raft::alone(writer, &Metrics::new(), &tasks).await;
     let node = |name: &str| Node {
         id: None,
@@ -113,13 +114,13 @@ async fn a_doubt_ends_with_an_answer_and_not_because_nobody_says_anything() {
         service: None,
         checks: Vec::new(),
     };
-    let command = Command {
-        request: 1,
-        operations: vec![
+    let command = Command::new(
+        1,
+        vec![
             Operation::Register(Box::new(registration)),
             Operation::Doubt(name("s2"), true),
         ],
-    };
+    );
     let context = RequestContext::default();
     raft.propose(&context, command).await.unwrap();
     let kinds = |member| with(member, "cmd", "6");
@@ -140,10 +141,10 @@ async fn a_doubt_ends_with_an_answer_and_not_because_nobody_says_anything() {
     start_doubts(config, pool, reader, raft, ended.subscribe(), &tasks);
     // Each look begins after the one before has had its effect.
     looks.wait_for(|looks| *looks >= 3).await.unwrap();
-    assert_eq!(state.state().doubted_count(), 1);
+    assert_eq!(state.state().catalog.doubted_count(), 1);
     answers.store(true, Ordering::Relaxed);
     let over = async {
-        while state.state().doubted_count() > 0 {
+        while state.state().catalog.doubted_count() > 0 {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };

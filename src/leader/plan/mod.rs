@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use crate::gossip::tags::{self, Role, Server};
-use crate::store::catalog::{Deregistration, NodeEntry, Operation, Registration, State};
+use crate::store::catalog::{Catalog, Deregistration, NodeEntry, Operation, Registration};
 use crate::types::{
     Address, Check, Member, MemberStatus, Meta, Node, NodeId, NodeName, SERVERS_SERVICE, Service,
 };
@@ -53,7 +53,7 @@ impl Place<'_> {
 pub(super) fn plan(
     config: &Config,
     members: &[Member],
-    catalog: &State,
+    catalog: &Catalog,
     member_once: &dyn Fn(&NodeName) -> bool,
 ) -> Plan {
     let mut plan = Plan::default();
@@ -117,7 +117,7 @@ fn place<'a>(config: &Config, member: &'a Member) -> Option<Place<'a>> {
 
 /// The one name for each id of members that are alive: where several tell the same, the one whose
 /// node has it already.
-fn owners(places: &BTreeMap<NodeName, Place<'_>>, catalog: &State) -> HashMap<NodeId, NodeName> {
+fn owners(places: &BTreeMap<NodeName, Place<'_>>, catalog: &Catalog) -> HashMap<NodeId, NodeName> {
     let mut owners = HashMap::new();
     for (name, place) in places {
         let Place::Alive(_, Some(id)) = place else {
@@ -135,7 +135,7 @@ fn owners(places: &BTreeMap<NodeName, Place<'_>>, catalog: &State) -> HashMap<No
 
 struct Planner<'a> {
     config: &'a Config,
-    catalog: &'a State,
+    catalog: &'a Catalog,
     places: BTreeMap<NodeName, Place<'a>>,
     owners: HashMap<NodeId, NodeName>,
     alive: Check,

@@ -4,7 +4,8 @@
 
 use super::*;
 use crate::gossip::tags::{Agent, AgentServer};
-use crate::store::catalog::{self, Command, Outcome, Reader, Writer};
+use crate::store;
+use crate::store::{Command, Outcome, Reader, Writer};
 use crate::types::{Index, Status};
 
 /// An id by its last two digits.
@@ -74,7 +75,7 @@ struct Leader {
 
 impl Leader {
     fn new() -> Self {
-        let (writer, reader) = catalog::open_server();
+        let (writer, reader) = store::open_server();
         let node = Node {
             id: Some(id(1)),
             meta: Meta::from_pairs([("rack".into(), "7".into())]),
@@ -94,7 +95,7 @@ impl Leader {
     }
 
     fn plan(&self, members: &[Member], reap: bool) -> Plan {
-        plan(&self.config, members, &self.reader.state(), &|_| reap)
+        plan(&self.config, members, &self.reader.catalog(), &|_| reap)
     }
 
     /// Does what the plan says, and sees that nothing is left to do then.
@@ -107,22 +108,19 @@ impl Leader {
     fn apply(&mut self, operations: Vec<Operation>) {
         for operation in operations {
             self.last = self.last.next();
-            let command = Command {
-                request: 0,
-                operations: vec![operation],
-            };
+            let command = Command::new(0, vec![operation]);
             let outcomes = self.writer.apply(vec![(self.last, command)]).unwrap();
             let index = self.last;
-            assert_eq!(outcomes, [Outcome::Applied { index }]);
+            assert_eq!(outcomes, [Outcome::applied(index)]);
         }
     }
 
     fn entry(&self, name: &str) -> Option<Arc<NodeEntry>> {
-        self.reader.state().node(&name.parse().unwrap()).cloned()
+        self.reader.catalog().node(&name.parse().unwrap()).cloned()
     }
 
     fn names(&self) -> Vec<String> {
-        let state = self.reader.state();
+        let state = self.reader.catalog();
         state
             .nodes()
             .map(|entry| entry.node.name.to_string())

@@ -178,7 +178,7 @@ impl Sync {
         let mut core = self.shared.core();
         let mut work = core.pending().take();
         if let Some(catalog) = catalog {
-            let entry = catalog.node(&node.name);
+            let entry = catalog.catalog.node(&node.name);
             let found = compare::differences(&mut core, &node, entry.map(AsRef::as_ref));
             work.merge_unbounded(found);
             work.compare = false;

@@ -11,7 +11,9 @@ use crate::leader;
 use crate::local::definition::tests::{service, ttl};
 use crate::local::{self, CheckDefinition, Config, Limits, Local, Report, ServiceDefinition};
 use crate::raft;
-use crate::store::catalog::{self, CheckEntry, Deregistration, Instance, Reader, Registration};
+use crate::store;
+use crate::store::Reader;
+use crate::store::catalog::{self, CheckEntry, Deregistration, Instance, Registration};
 use crate::task::Tasks;
 use crate::types::{Address, Check, Member, MemberStatus, Meta, Node, NodeId, NodeName, Status};
 
@@ -32,7 +34,7 @@ struct Agent {
 /// come every `interval`.
 async fn start(interval: Duration, before: Vec<Operation>) -> Agent {
     let (tasks, raft_tasks, metrics) = (Tasks::new(), Tasks::new(), Metrics::new());
-    let (writer, reader) = catalog::open_server();
+    let (writer, reader) = store::open_server();
     let proposer = raft::alone(writer, &metrics, &raft_tasks).await;
     let api = crate::api::Config {
         datacenter: "dc1".parse().unwrap(),
@@ -89,7 +91,7 @@ fn members(node: &Node) -> Arc<[Member]> {
             bootstrap: true,
             expect: 0,
             tls: false,
-            commands: Operation::KIND_NEWEST,
+            commands: store::KIND_NEWEST,
         }),
     };
     let member = Member {
@@ -133,13 +135,13 @@ impl Agent {
 
     fn instance(&self, id: &str) -> Option<Arc<Instance>> {
         let state = self.reader.state();
-        let node = state.node(&self.node.name)?;
+        let node = state.catalog.node(&self.node.name)?;
         node.instance(&id.parse().unwrap()).cloned()
     }
 
     fn check(&self, id: &str) -> Option<Arc<CheckEntry>> {
         let state = self.reader.state();
-        let node = state.node(&self.node.name)?;
+        let node = state.catalog.node(&self.node.name)?;
         node.check(&id.parse().unwrap()).cloned()
     }
 }
@@ -221,7 +223,10 @@ async fn what_was_registered_is_in_the_catalog_and_in_dns_at_once() {
 async fn the_node_has_its_own_entry_with_the_servers_service() {
     let agent = start(NEVER, Vec::new()).await;
     let state = agent.reader.state();
-    assert_eq!(*state.node(&agent.node.name).unwrap().node, agent.node);
+    assert_eq!(
+        *state.catalog.node(&agent.node.name).unwrap().node,
+        agent.node
+    );
     assert_eq!(agent.instance("consul").unwrap().service.port, 8300);
     let health = &agent.check("serfHealth").unwrap().check;
     assert_eq!(&*health.output, "Agent alive and reachable");
@@ -233,7 +238,7 @@ async fn entries_of_this_node_that_the_agent_does_not_know_go_and_others_stay() 
     let agent = start(NEVER, before).await;
     eventually(|| agent.instance("stray").is_none() && agent.check("check-stray").is_none()).await;
     let state = agent.reader.state();
-    let other = state.node(&name("n2")).unwrap();
+    let other = state.catalog.node(&name("n2")).unwrap();
     assert!(other.instance(&"theirs".parse().unwrap()).is_some());
     assert!(other.check(&"check-theirs".parse().unwrap()).is_some());
     assert!(agent.instance("consul").is_some());
@@ -249,7 +254,10 @@ async fn entries_that_the_catalog_lost_come_back() {
     eventually(|| agent.check("service:web").is_some() && agent.check("serfHealth").is_some())
         .await;
     let state = agent.reader.state();
-    assert_eq!(*state.node(&agent.node.name).unwrap().node, agent.node);
+    assert_eq!(
+        *state.catalog.node(&agent.node.name).unwrap().node,
+        agent.node
+    );
     assert!(agent.instance("web").is_some());
 }
 
@@ -272,7 +280,7 @@ async fn entries_that_others_changed_are_put_right() {
     eventually(|| agent.instance("web").unwrap().service.port == 80).await;
     eventually(|| {
         let state = agent.reader.state();
-        *state.node(&agent.node.name).unwrap().node == agent.node
+        *state.catalog.node(&agent.node.name).unwrap().node == agent.node
     })
     .await;
 }
@@ -397,7 +405,7 @@ async fn a_full_catalog_is_told_of_once_and_tried_at_growing_intervals() {
 #[tokio::test(start_paused = true)]
 async fn a_registration_stands_though_nobody_takes_writes() {
     let (tasks, metrics) = (Tasks::new(), Metrics::new());
-    let (writer, reader) = catalog::open_server();
+    let (writer, reader) = store::open_server();
     let proposer = raft::alone(writer, &metrics, &tasks).await;
     assert!(tasks.stop(NEVER).await);
     let api = crate::api::Config {
@@ -515,9 +523,12 @@ async fn a_server_that_joins_is_told_at_once_what_failed_for_want_of_one() {
 #[test]
 fn only_what_would_be_refused_again_is_a_refusal() {
     // A name that looks like a denial is none.
-    let missing = MethodError::Refused(catalog::Refusal::MissingService {
-        node: "Permission denied".into(),
-    });
+    let missing = MethodError::Refused(
+        catalog::Refusal::MissingService {
+            node: "Permission denied".into(),
+        }
+        .into(),
+    );
     assert!(missing.is_refusal() && !missing.is_denied());
     assert!(!MethodError::NoPathToDatacenter.is_refusal());
     let denied = MethodError::Remote(crate::api::RemoteError::Denied("Permission denied".into()));

@@ -13,7 +13,7 @@ use crate::raft::peer::{AskError, Asks};
 use crate::raft::types::{Proposal, ServerId};
 use crate::raft::{FreshError, Identity, ProposeError};
 use crate::rpc::Pending;
-use crate::store::catalog::Outcome;
+use crate::store::Outcome;
 use crate::types::{Consistency, Index};
 
 /// Octets of commands in one message, unless one alone has more.

@@ -18,7 +18,7 @@ use super::send::PART_OCTETS;
 use super::split;
 use crate::raft::peer::{Answers, Newest};
 use crate::raft::types::{Peer, Proposal, SERVERS_MAX, ServerId, Types};
-use crate::store::catalog::stored::{self, StoredError};
+use crate::store::stored::{self, StoredError};
 
 /// Terms that another server may be ahead. A term is an election, so nobody gets there.
 pub(super) const TERMS_AHEAD_MAX: u64 = 1 << 32;

@@ -20,7 +20,9 @@ use super::{bounded, frame, split};
 use crate::raft::peer::Introduction;
 use crate::raft::types::{Proposal, ServerId, Types};
 use crate::raft::{FreshError, ProposeError};
-use crate::store::catalog::{Outcome, Refusal};
+use crate::store;
+use crate::store::Outcome;
+use crate::store::catalog::Refusal;
 use crate::types::{Consistency, Index};
 
 /// Version of these messages. A server takes in no other one.
@@ -207,7 +209,7 @@ pub(super) enum Response {
     /// The octets so far are kept.
     SnapshotPart,
     SnapshotEnd(SnapshotResponse<Types>),
-    Propose(Vec<Result<Told, Unproposed>>),
+    Propose(Vec<Result<WireOutcome, Unproposed>>),
     ReadIndex(Result<u64, Stale>),
     /// The server cannot do it: it has stopped, or its storage failed.
     Failed(String),
@@ -257,36 +259,39 @@ impl From<Freshness> for Consistency {
     }
 }
 
-/// [`Outcome`] of a command.
+/// [`Outcome`] of a command. Earlier releases know the first three forms; all else takes the last.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Told {
+pub(super) enum WireOutcome {
     Applied(u64),
     MissingService { node: String },
     NodeNameTaken { name: String, owner: String },
+    Any(Outcome),
 }
 
-impl From<Outcome> for Told {
+impl From<Outcome> for WireOutcome {
     fn from(outcome: Outcome) -> Self {
         match outcome {
-            Outcome::Applied { index } => Self::Applied(index.0),
-            Outcome::Refused(Refusal::MissingService { node }) => Self::MissingService { node },
-            Outcome::Refused(Refusal::NodeNameTaken { name, owner }) => {
-                Self::NodeNameTaken { name, owner }
-            }
+            Outcome::Applied { index, replies } if replies.is_empty() => Self::Applied(index.0),
+            Outcome::Refused(store::Refusal::Catalog(refusal)) => match refusal {
+                Refusal::MissingService { node } => Self::MissingService { node },
+                Refusal::NodeNameTaken { name, owner } => Self::NodeNameTaken { name, owner },
+            },
+            other => Self::Any(other),
         }
     }
 }
 
-impl From<Told> for Outcome {
-    fn from(told: Told) -> Self {
-        match told {
-            Told::Applied(index) => Self::Applied {
-                index: Index(index),
-            },
-            Told::MissingService { node } => Self::Refused(Refusal::MissingService { node }),
-            Told::NodeNameTaken { name, owner } => {
-                Self::Refused(Refusal::NodeNameTaken { name, owner })
+impl From<WireOutcome> for Outcome {
+    fn from(outcome: WireOutcome) -> Self {
+        match outcome {
+            WireOutcome::Applied(index) => Self::applied(Index(index)),
+            WireOutcome::MissingService { node } => {
+                Self::Refused(Refusal::MissingService { node }.into())
             }
+            WireOutcome::NodeNameTaken { name, owner } => {
+                Self::Refused(Refusal::NodeNameTaken { name, owner }.into())
+            }
+            WireOutcome::Any(outcome) => outcome,
         }
     }
 }

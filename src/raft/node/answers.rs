@@ -19,7 +19,7 @@ use crate::raft::snapshots::{Image, Incoming, Kept};
 use crate::raft::types::{ServerId, Types};
 use crate::raft::{FreshError, ProposeError};
 use crate::rpc::Pending;
-use crate::store::catalog::Outcome;
+use crate::store::Outcome;
 use crate::types::{Consistency, Index};
 
 use super::{Fate, Node};

@@ -30,7 +30,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::DropGuard;
 
 use crate::clock;
-use crate::store::catalog::Outcome;
+use crate::store::Outcome;
 use crate::types::Index;
 
 use super::Config;

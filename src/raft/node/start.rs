@@ -17,7 +17,7 @@ use crate::raft::snapshots::Image;
 use crate::raft::state_machine::{StateMachine, Told, recover};
 use crate::raft::types::Types;
 use crate::raft::{StartError, Wires};
-use crate::store::catalog::Writer;
+use crate::store::Writer;
 use crate::task::Tasks;
 
 use super::storage::{Storage, log_error};

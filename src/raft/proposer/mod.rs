@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::clock;
 use crate::metrics::Metrics;
-use crate::store::catalog::{Command, Outcome, stored};
+use crate::store::{Command, Outcome, stored};
 use crate::types::RequestContext;
 
 use super::node::{Core, Fate};

@@ -3,17 +3,18 @@ use tokio::time::timeout;
 use super::*;
 use crate::raft::status::Role;
 use crate::raft::{self, Config, Raft};
-use crate::store::catalog::{Deregistration, Operation, Reader, open_server};
+use crate::store::catalog::{Deregistration, Operation};
+use crate::store::{Reader, open_server};
 use crate::task::Tasks;
 use crate::types::{Index, NodeId};
 
 fn command() -> Command {
-    Command {
-        request: 0,
-        operations: vec![Operation::Deregister(Deregistration::Node(
+    Command::new(
+        0,
+        vec![Operation::Deregister(Deregistration::Node(
             "gone".parse().unwrap(),
         ))],
-    }
+    )
 }
 
 async fn started(tasks: &Tasks) -> (Raft, Reader) {
@@ -41,7 +42,7 @@ async fn commands_get_positions_in_order() {
     for index in 2..=4 {
         let outcome = raft.propose(&RequestContext::default(), command()).await;
         let index = Index(index);
-        assert_eq!(outcome, Ok(Outcome::Applied { index }));
+        assert_eq!(outcome, Ok(Outcome::applied(index)));
         assert_eq!(reader.applied(), index);
     }
     assert!(tasks.stop(Duration::from_secs(10)).await);
@@ -138,7 +139,7 @@ async fn a_command_is_held_until_there_is_a_leader_and_not_longer() {
     let (outcome, founded) =
         tokio::join!(raft.propose(&context, command()), raft.bootstrap(servers));
     assert_eq!(founded, Ok(()));
-    assert_eq!(outcome, Ok(Outcome::Applied { index: Index(2) }));
+    assert_eq!(outcome, Ok(Outcome::applied(Index(2))));
     assert!(tasks.stop(Duration::from_secs(10)).await);
 }
 

@@ -1,7 +1,7 @@
 //! Snapshots as octets: written here, sent to others, received from others.
 //!
 //! Owns the files of snapshots and how long they live; `header` says what a snapshot is a picture
-//! of, and what follows it is the catalog's (`catalog::snapshot`).
+//! of, and what follows it is the catalog's (`store::snapshot`).
 //!
 //! **Invariant**: a file has the name of a snapshot only once it is whole and on the disk.
 
@@ -18,7 +18,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use openraft::alias::SnapshotMetaOf;
 
-use crate::store::catalog::{self, State};
+use crate::store;
+use crate::store::State;
 
 use super::types::Types;
 
@@ -89,7 +90,7 @@ impl Image {
     pub(super) fn read(&self) -> Result<(SnapshotMetaOf<Types>, State), ImageError> {
         let mut input = io::BufReader::with_capacity(1 << 18, self.open()?);
         let meta = header::read(&mut input)?;
-        let state = catalog::snapshot::read(&mut input);
+        let state = store::snapshot::read(&mut input);
         let state = state.map_err(|error| ImageError::Catalog(error.to_string()))?;
         Ok((meta, state))
     }
@@ -224,7 +225,7 @@ pub(super) fn write(
 ) -> io::Result<Image> {
     let mut out = io::BufWriter::with_capacity(1 << 18, out);
     header::write(meta, &mut out)?;
-    catalog::snapshot::write(state, &mut out)?;
+    store::snapshot::write(state, &mut out)?;
     let out = out.into_inner().map_err(io::IntoInnerError::into_error)?;
     out.finish()
 }

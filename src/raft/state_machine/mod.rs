@@ -29,7 +29,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::clock;
 use crate::metrics::Metrics;
-use crate::store::catalog::State;
+use crate::store::State;
 use crate::task::Tasks;
 use crate::types::Index;
 

@@ -14,7 +14,7 @@ use crate::clock;
 use crate::raft::log_store::LogStore;
 use crate::raft::snapshots::Loaded;
 use crate::raft::types::Types;
-use crate::store::catalog::{Command, Corrupt, State, Writer, stored};
+use crate::store::{Command, Corrupt, State, Writer, stored};
 use crate::types::Index;
 
 use super::volume::Volume;

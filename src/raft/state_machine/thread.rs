@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::clock;
-use crate::store::catalog::{Outcome, State, Writer};
+use crate::store::{Outcome, State, Writer};
 use crate::task::Tasks;
 use crate::types::Index;
 

@@ -32,10 +32,10 @@ fn long_result(octets: usize) -> Command {
         service: None,
         checks: vec![check],
     };
-    Command {
-        request: rand::random(),
-        operations: vec![Operation::Register(Box::new(registration))],
-    }
+    Command::new(
+        rand::random(),
+        vec![Operation::Register(Box::new(registration))],
+    )
 }
 
 #[tokio::test]

@@ -60,7 +60,7 @@ async fn a_write_is_held_until_another_server_leads() {
     let written = other.propose().await;
     // It may have been on its way to the old leader, never to be answered.
     match written {
-        Ok(Outcome::Applied { index }) => assert!(index > before),
+        Ok(Outcome::Applied { index, .. }) => assert!(index > before),
         Err(ProposeError::Deadline { .. }) => {}
         written => panic!("{written:?}"),
     }

@@ -64,10 +64,7 @@ fn deregister(key: &str) -> Operation {
 }
 
 async fn change(server: &TestServer, operation: Operation) -> Ending {
-    let command = Command {
-        request: rand::random(),
-        operations: vec![operation],
-    };
+    let command = Command::new(rand::random(), vec![operation]);
     let context = RequestContext::default();
     match server.raft.propose(&context, command).await {
         Ok(Outcome::Applied { .. }) => Ending::Done,
@@ -80,7 +77,7 @@ async fn change(server: &TestServer, operation: Operation) -> Ending {
 
 fn stored(server: &TestServer, key: &str) -> Ending {
     let state = server.reader.state();
-    let service = state.service(&key.parse().unwrap());
+    let service = state.catalog.service(&key.parse().unwrap());
     let instance = service.and_then(|service| service.instances().next());
     Ending::Saw(instance.map(|instance| instance.service.port))
 }

@@ -12,7 +12,8 @@ use std::path::PathBuf;
 
 use super::simulated::Simulated;
 use super::*;
-use crate::store::catalog::{Deregistration, Operation, Reader, open_server};
+use crate::store::catalog::{Deregistration, Operation};
+use crate::store::{Reader, open_server};
 
 /// Longest wait for anything that is to come.
 const LONG: Duration = Duration::from_secs(20);
@@ -55,12 +56,12 @@ async fn eventually(what: &str, holds: impl AsyncFn() -> bool) {
 }
 
 fn command(node: &str) -> Command {
-    Command {
-        request: rand::random(),
-        operations: vec![Operation::Deregister(Deregistration::Node(
+    Command::new(
+        rand::random(),
+        vec![Operation::Deregister(Deregistration::Node(
             node.parse().unwrap(),
         ))],
-    }
+    )
 }
 
 struct TestServer {
@@ -105,7 +106,7 @@ impl TestServer {
     /// Proposes, and expects it to be done.
     async fn write(&self) -> Index {
         match self.propose().await {
-            Ok(Outcome::Applied { index }) => index,
+            Ok(Outcome::Applied { index, .. }) => index,
             other => panic!("the command was not applied: {other:?}"),
         }
     }
@@ -244,7 +245,7 @@ async fn writes_at_all_servers_go_on_over_a_bad_network() {
     let mut indexes = Vec::new();
     for outcome in outcomes {
         match outcome {
-            Ok(Outcome::Applied { index }) => indexes.push(index),
+            Ok(Outcome::Applied { index, .. }) => indexes.push(index),
             // Its fate is unknown: the answer was lost.
             Err(ProposeError::Deadline { .. }) => {}
             other => panic!("{other:?}"),

@@ -17,7 +17,7 @@ use crate::types::{
 };
 
 use super::keyed::{ByCheckId, ById, ByOwner, Counted};
-use super::state::{CheckEntry, Instance, NodeEntry, ServiceEntry, State, Tables};
+use super::state::{Catalog, CheckEntry, Instance, NodeEntry, ServiceEntry, Tables};
 use super::view::{NodeView, Standing};
 
 /// What all rows of a fragment may weigh together: an entry counts [`ENTRY_WEIGHT`], each of its
@@ -140,17 +140,15 @@ impl Fragment {
     }
 
     /// The state in which all of it stands, at the index of the answer.
-    pub fn finish(self, index: Index) -> State {
-        let mut state = State {
-            applied: index,
+    pub fn finish(self, index: Index) -> Catalog {
+        let mut state = Catalog {
             tables: Tables {
                 nodes: index,
                 services: index,
                 checks: index,
-                locations: index,
                 ..Tables::default()
             },
-            ..State::default()
+            ..Catalog::default()
         };
         for (name, row) in self.nodes {
             row.enter(name, index, &mut state);
@@ -190,7 +188,7 @@ impl Owner {
 
 impl NodeRow {
     /// Adds the node and all on it to a state that does not have it.
-    fn enter(self, name: NodeName, index: Index, state: &mut State) {
+    fn enter(self, name: NodeName, index: Index, state: &mut Catalog) {
         let mentioned = |name| (unknown(name), Stamps::default());
         let (node, stamps) = self.node.unwrap_or_else(|| mentioned(name));
         state.tally.count_node(&node, true);
@@ -222,7 +220,6 @@ impl NodeRow {
             modify_index: stamps.modify,
             services_index: index,
             checks_index: index,
-            location: None,
             instances,
             checks,
             standing: Standing::of(own_checks.iter().map(|ByCheckId(check)| check)),
@@ -249,7 +246,7 @@ impl InstanceRow {
     }
 }
 
-fn enter_service(instance: Arc<Instance>, index: Index, state: &mut State) {
+fn enter_service(instance: Arc<Instance>, index: Index, state: &mut Catalog) {
     state.tally.count_instance(&instance.service, true);
     let name = &instance.service.name;
     let (services, tally) = (&mut state.services, &mut state.tally);

@@ -10,7 +10,7 @@
 //! **Invariant**: a slot is never replaced while linked. Removal first empties the slot, then
 //! unlinks it; a name that comes back gets a new slot.
 //! **Invariant**: the slot that a name is linked to is also the one in its entry of the published
-//! [`State`], so that a lookup which finds a shard of a map locked goes through the state instead
+//! [`Catalog`], so that a lookup which finds a shard of a map locked goes through the state instead
 //! of waiting for the writer.
 
 use std::net::IpAddr;
@@ -25,7 +25,7 @@ use imbl::OrdMap;
 
 use crate::types::{NodeName, ServiceName};
 
-use super::state::{AddressOwner, State};
+use super::state::{AddressOwner, Catalog};
 
 pub use super::sequence::{Iter, Sequence};
 pub use super::subset::{Eligible, Subset};
@@ -87,7 +87,7 @@ fn mark(used: &AtomicBool) {
 pub struct DnsIndex {
     pub(super) services: Links<ServiceView>,
     pub(super) nodes: Links<NodeView>,
-    pub(super) state: ArcSwap<State>,
+    pub(super) state: ArcSwap<Catalog>,
     /// Who has which address, where the state does not hold everything that exists: who has one
     /// there may not be who has it in truth.
     owners: Option<ArcSwap<Owners>>,
@@ -184,7 +184,7 @@ impl DnsIndex {
     }
 
     /// The newest whole state, for reverse lookups and other rare questions. Lock-free.
-    pub fn state(&self) -> Guard<Arc<State>> {
+    pub fn state(&self) -> Guard<Arc<Catalog>> {
         self.state.load()
     }
 }

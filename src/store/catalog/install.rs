@@ -10,12 +10,12 @@ use std::sync::Arc;
 
 use super::edit::Changes;
 use super::pace::Pace;
-use super::state::{Instance, NodeEntry, State};
+use super::state::{Catalog, Instance, NodeEntry};
 use super::view::Standing;
 
 /// Makes `new` the successor of `old`, which is published: with its slots, and its views where they
 /// would be the same. What DNS may see differently.
-pub(super) fn succeed(old: &State, new: &mut State) -> Changes {
+pub(in crate::store) fn succeed(old: &Catalog, new: &mut Catalog) -> Changes {
     let mut changes = Changes::default();
     keep_services(old, new, &mut changes);
     keep_nodes(old, new, &mut changes);
@@ -37,7 +37,7 @@ pub(super) fn succeed(old: &State, new: &mut State) -> Changes {
     changes
 }
 
-fn keep_services(old: &State, new: &mut State, changes: &mut Changes) {
+fn keep_services(old: &Catalog, new: &mut Catalog, changes: &mut Changes) {
     for known in old.services() {
         let Some(entry) = new.services.get_mut(&known.name) else {
             continue;
@@ -50,7 +50,7 @@ fn keep_services(old: &State, new: &mut State, changes: &mut Changes) {
     }
 }
 
-fn keep_nodes(old: &State, new: &mut State, changes: &mut Changes) {
+fn keep_nodes(old: &Catalog, new: &mut Catalog, changes: &mut Changes) {
     for known in old.nodes() {
         let Some(entry) = new.nodes.get_mut(&known.node.name) else {
             changes.nodes.insert(known.node.name.clone());
@@ -73,8 +73,8 @@ fn keep_nodes(old: &State, new: &mut State, changes: &mut Changes) {
 
 /// Two states, and how DNS sees them differ.
 struct Difference<'a> {
-    old: &'a State,
-    new: &'a State,
+    old: &'a Catalog,
+    new: &'a Catalog,
     changes: &'a mut Changes,
 }
 

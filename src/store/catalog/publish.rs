@@ -13,12 +13,30 @@ use super::edit::{Broken, Changes};
 use super::index::{DnsIndex, Links, Slot};
 use super::pace::Pace;
 use super::parallel;
-use super::state::{NodeEntry, ServiceEntry, State};
+use super::state::{Catalog, NodeEntry, ServiceEntry};
 use super::view::{Eligibility, NodeView, ServiceView, eligibility};
+
+impl DnsIndex {
+    /// Publishes the views of `new` that differ from those of `old`; after an error, none.
+    pub(in crate::store) fn follow(
+        &self,
+        old: &Catalog,
+        new: &Arc<Catalog>,
+        changes: &Changes,
+    ) -> Result<(), Broken> {
+        commit(self, prepare(old, new, changes)?, new);
+        Ok(())
+    }
+
+    /// Publishes all views of `catalog` in an empty index.
+    pub(in crate::store) fn fill(&self, catalog: &Arc<Catalog>) {
+        commit(self, whole(catalog), catalog);
+    }
+}
 
 /// New views, ready to be published.
 #[derive(Debug, Default)]
-pub(super) struct Views {
+struct Views {
     nodes: Vec<Update<NodeView>>,
     services: Vec<Update<ServiceView>>,
 }
@@ -35,7 +53,7 @@ enum Update<V> {
 }
 
 /// Computes the views of `new` that differ from those of `old`, which is published.
-pub(super) fn prepare(old: &State, new: &State, changes: &Changes) -> Result<Views, Broken> {
+fn prepare(old: &Catalog, new: &Catalog, changes: &Changes) -> Result<Views, Broken> {
     let nodes = changes.nodes.iter();
     let nodes = nodes
         .filter_map(|name| node_update(old, new, name))
@@ -50,7 +68,7 @@ pub(super) fn prepare(old: &State, new: &State, changes: &Changes) -> Result<Vie
 }
 
 /// The views of all that `state` has, where nothing is published yet.
-pub(super) fn whole(state: &State) -> Views {
+fn whole(state: &Catalog) -> Views {
     let nodes = state.nodes().map(|entry| link_node(entry)).collect();
     // Each instance asks for its node: a hash takes less than comparing names on the way down a tree.
     let hosts = state.nodes().map(|entry| (&entry.node.name, entry));
@@ -63,9 +81,10 @@ pub(super) fn whole(state: &State) -> Views {
 }
 
 /// Publishes `views`: each slot's view before its link, each empty slot before it is unlinked.
-pub(super) fn commit(dns: &DnsIndex, views: Views) {
+fn commit(dns: &DnsIndex, views: Views, catalog: &Arc<Catalog>) {
     store(&dns.nodes, views.nodes);
     store(&dns.services, views.services);
+    dns.state.store(Arc::clone(catalog));
 }
 
 fn store<V>(links: &Links<V>, updates: Vec<Update<V>>) {
@@ -86,7 +105,7 @@ fn store<V>(links: &Links<V>, updates: Vec<Update<V>>) {
     }
 }
 
-fn node_update(old: &State, new: &State, name: &NodeName) -> Option<Update<NodeView>> {
+fn node_update(old: &Catalog, new: &Catalog, name: &NodeName) -> Option<Update<NodeView>> {
     match (old.nodes.get(name), new.nodes.get(name)) {
         (None, None) => None,
         (None, Some(entry)) => Some(link_node(entry)),
@@ -110,8 +129,8 @@ fn link_service<'a>(
 }
 
 fn service_update(
-    old: &State,
-    new: &State,
+    old: &Catalog,
+    new: &Catalog,
     name: &ServiceName,
     owners: &BTreeSet<(NodeName, ServiceId)>,
 ) -> Result<Option<Update<ServiceView>>, Broken> {
@@ -139,8 +158,8 @@ fn is_mostly_new(entry: &ServiceEntry, changed: usize) -> bool {
 /// The current view with the changed instances replaced; `None` if nothing differs.
 fn revise(
     current: &ServiceView,
-    old: &State,
-    new: &State,
+    old: &Catalog,
+    new: &Catalog,
     entry: &ServiceEntry,
     owners: &BTreeSet<(NodeName, ServiceId)>,
 ) -> Result<Option<ServiceView>, Broken> {
@@ -159,7 +178,7 @@ fn revise(
 
 /// The part of one instance in a service's view, if it is one of the service's instances.
 fn part_of<'a>(
-    state: &'a State,
+    state: &'a Catalog,
     name: &ServiceName,
     (node, id): &(NodeName, ServiceId),
 ) -> Option<(&'a Service, Eligibility)> {

@@ -6,7 +6,7 @@
 
 use crate::types::{Address, Check, CheckDefinition, Meta, Node, Rest, Service, ServiceName};
 
-use super::command::Operation;
+use super::operation::Operation;
 
 /// Octets of a node without its texts.
 const NODE: u64 = 1_100;
@@ -24,7 +24,7 @@ const PAIR: u64 = 64;
 const TAG_PLACE: u64 = 32;
 
 impl Operation {
-    /// Octets that it adds to a state at most, as [`State::octets`](super::State::octets) has them.
+    /// Octets that it adds to a state at most, as [`Catalog::octets`](super::Catalog::octets) has them.
     pub fn octets(&self) -> u64 {
         let Self::Register(registration) = self else {
             return 0;

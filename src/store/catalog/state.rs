@@ -14,21 +14,19 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 
 use crate::types::{
-    Check, CheckId, Coordinate, Index, Node, NodeId, NodeName, Service, ServiceId, ServiceName,
-    Status,
+    Check, CheckId, Index, Node, NodeId, NodeName, Service, ServiceId, ServiceName, Status,
 };
 
 use super::edit::{is_same_check, is_same_service};
 use super::index::Slot;
 use super::keyed::{Addressed, ByCheckId, ById, ByOwner, Counted, first};
+use super::keys::WatchKey;
 use super::tally::Tally;
 use super::view::{NodeView, ServiceView, Standing};
-use super::watch::WatchKey;
 
 /// A whole catalog at one index.
 #[derive(Clone, Debug, Default)]
-pub struct State {
-    pub(super) applied: Index,
+pub struct Catalog {
     pub(super) tables: Tables,
     pub(super) tally: Tally,
     pub(super) nodes: OrdMap<NodeName, Arc<NodeEntry>>,
@@ -55,9 +53,6 @@ pub(super) struct Tables {
     pub(super) node_extinction: Index,
     /// When the last instance of a service last went.
     pub(super) service_extinction: Index,
-    pub(super) locations: Index,
-    /// When a node with a coordinate last went, by removal or a new name.
-    pub(super) location_extinction: Index,
     /// Number of indexes at which instances of services changed.
     pub(super) instance_changes: u64,
 }
@@ -73,9 +68,6 @@ pub struct NodeEntry {
     pub modify_index: Index,
     pub(super) services_index: Index,
     pub(super) checks_index: Index,
-    /// Where it is in the network, once somebody has said so. Not a part of the node itself, whose
-    /// indexes do not move with it.
-    pub location: Option<Arc<LocationEntry>>,
     pub(super) instances: OrdSet<ById>,
     /// All checks: the node's own and those of its instances.
     pub(super) checks: OrdSet<ByCheckId>,
@@ -116,15 +108,6 @@ impl NodeEntry {
     pub fn check(&self, id: &CheckId) -> Option<&Arc<CheckEntry>> {
         self.checks.get(id).map(|ByCheckId(check)| check)
     }
-}
-
-/// Where a node is in the network.
-#[derive(Clone, Copy, Debug)]
-pub struct LocationEntry {
-    /// The coordinate as given.
-    pub coordinate: Coordinate,
-    /// Index that last changed it.
-    pub modify_index: Index,
 }
 
 /// A service instance with its checks.
@@ -196,12 +179,7 @@ impl ServiceEntry {
     }
 }
 
-impl State {
-    /// Position in the log up to which this state has applied everything.
-    pub fn applied(&self) -> Index {
-        self.applied
-    }
-
+impl Catalog {
     /// The last index that changed what a read of `key` can see; at least 1. A service that does
     /// not exist has the index at which any service last went (the extinction index) if one ever
     /// did, else that of the services table; likewise a node.
@@ -221,11 +199,6 @@ impl State {
             }
             WatchKey::ServiceHealth(name) => {
                 self.service_index(name, |service| service.health_index)
-            }
-            WatchKey::Locations => tables.locations,
-            WatchKey::NodeLocation(name) => {
-                let location = self.node(name).and_then(|node| node.location.as_ref());
-                location.map_or(tables.location_extinction, |entry| entry.modify_index)
             }
         };
         index.max(Index(1))

@@ -4,9 +4,9 @@
 use crate::types::{Node, Service, ServiceName, Status};
 
 use super::size;
-use super::state::{CheckEntry, State};
+use super::state::{Catalog, CheckEntry};
 
-/// Numbers of what is in a [`State`], beside those that its tables know themselves.
+/// Numbers of what is in a [`Catalog`], beside those that its tables know themselves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Tally {
     instances: u64,
@@ -74,7 +74,7 @@ fn step(figure: &mut u64, size: u64, added: bool) {
     };
 }
 
-impl State {
+impl Catalog {
     /// Number of nodes, in O(1) as all of these.
     pub fn node_count(&self) -> usize {
         self.nodes.len()

@@ -15,7 +15,7 @@ use crate::api::RemoteError;
 use crate::api::error::HOP;
 use crate::api::wire::{Rows, read_answer};
 use crate::msgpack::{Reader, Writer};
-use crate::store::catalog::State;
+use crate::store::catalog::Catalog;
 use crate::store::catalog::fragment::Fragment;
 
 /// The method whose answers have rows of a kind, and the field that they stand in.
@@ -64,7 +64,7 @@ fn read_recordings() -> Vec<(String, Vec<u8>, Value)> {
     found
 }
 
-fn state_of(octets: &[u8], rows: Rows) -> (State, u64) {
+fn state_of(octets: &[u8], rows: Rows) -> (Catalog, u64) {
     let mut fragment = Fragment::default();
     let meta = read_answer(octets, rows, &mut fragment).unwrap();
     (fragment.finish(Index(meta.index)), meta.index)
@@ -112,7 +112,7 @@ fn every_recorded_answer_becomes_a_state_with_all_of_its_rows() {
     assert!(missing.is_empty(), "{missing:?}");
 }
 
-fn assert_row(state: &State, rows: Rows, row: &Value) {
+fn assert_row(state: &Catalog, rows: Rows, row: &Value) {
     match rows {
         Rows::Nodes => assert_node(state, row),
         Rows::Checks => assert_check(state, row),
@@ -135,7 +135,7 @@ fn assert_row(state: &State, rows: Rows, row: &Value) {
     }
 }
 
-fn assert_node(state: &State, row: &Value) {
+fn assert_node(state: &Catalog, row: &Value) {
     let entry = state.node(&text(row, "Node").parse().unwrap()).unwrap();
     assert_eq!(entry.node.address.to_string(), text(row, "Address"));
     assert_eq!(entry.create_index.0, row["CreateIndex"]);
@@ -146,7 +146,7 @@ fn assert_node(state: &State, row: &Value) {
     assert_eq!(entry.node.meta.iter().count(), meta);
 }
 
-fn assert_service(state: &State, node: &str, row: &Value) {
+fn assert_service(state: &Catalog, node: &str, row: &Value) {
     let entry = state.node(&node.parse().unwrap()).unwrap();
     let instance = entry.instance(&text(row, "ID").parse().unwrap()).unwrap();
     assert_eq!(instance.service.name.as_str(), text(row, "Service"));
@@ -157,7 +157,7 @@ fn assert_service(state: &State, node: &str, row: &Value) {
     assert_eq!(instance.service.tags.len(), tags);
 }
 
-fn assert_check(state: &State, row: &Value) {
+fn assert_check(state: &Catalog, row: &Value) {
     let entry = state.node(&text(row, "Node").parse().unwrap()).unwrap();
     let check = entry.check(&text(row, "CheckID").parse().unwrap()).unwrap();
     assert_eq!(check.check.status.as_str(), text(row, "Status"));

@@ -1,6 +1,6 @@
 //! Validates an update of a coordinate, from HTTP or from an agent.
 
-use crate::store::catalog::Location;
+use crate::store::coordinate::Location;
 use crate::types::{Coordinate, CoordinateError, Datacenter, NameError, NodeName};
 
 /// Characters of a network segment that an error shows.

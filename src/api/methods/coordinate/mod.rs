@@ -13,7 +13,10 @@ use crate::api::wire::{
 };
 use crate::api::{Grants, MethodError, Resource, Right};
 use crate::gossip::pool::Pool;
-use crate::store::catalog::{Location, State, WatchKey};
+use crate::store::Scope;
+use crate::store::State;
+use crate::store::coordinate::Coordinates;
+use crate::store::coordinate::Location;
 use crate::types::{Coordinate, Datacenter, Member, MemberStatus, NodeName, RequestContext};
 
 /// Lists the known coordinates by the name of their node.
@@ -31,12 +34,12 @@ impl Read for ListNodes {
         Ok(Self)
     }
 
-    fn scopes(&self, _: &State) -> Vec<WatchKey> {
-        vec![WatchKey::Locations]
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        vec![Coordinates::below("")]
     }
 
     fn size(&self, state: &State) -> usize {
-        state.node_count()
+        state.catalog.node_count()
     }
 
     fn rows<'a>(
@@ -44,7 +47,10 @@ impl Read for ListNodes {
         state: &'a State,
         _: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        state.nodes().filter_map(|entry| LocationRecord::of(entry))
+        state
+            .coordinates
+            .list("")
+            .map(|(_, row)| record(&row.value))
     }
 }
 
@@ -63,11 +69,11 @@ impl Read for OfNode {
         Ok(Self(request.node.parse().ok()))
     }
 
-    fn scopes(&self, _: &State) -> Vec<WatchKey> {
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         vec![
             self.0
-                .clone()
-                .map_or(WatchKey::Locations, WatchKey::NodeLocation),
+                .as_ref()
+                .map_or(Coordinates::below(""), Coordinates::scope_of),
         ]
     }
 
@@ -82,7 +88,8 @@ impl Read for OfNode {
     ) -> impl Iterator<Item = Self::Row<'a>> {
         self.0
             .iter()
-            .filter_map(|name| LocationRecord::of(state.node(name)?))
+            .filter_map(|name| state.coordinates.of(name))
+            .map(|row| record(&row.value))
     }
 }
 
@@ -205,5 +212,8 @@ fn short_name<'a>(member: &'a Member, datacenter: &str) -> &'a str {
     node.and_then(|node| node.strip_suffix('.')).unwrap_or(name)
 }
 
+fn record(location: &Location) -> LocationRecord {
+    LocationRecord::new(location.node.as_str(), &location.coordinate)
+}
 #[cfg(test)]
 mod tests;

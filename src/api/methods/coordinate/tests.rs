@@ -6,7 +6,8 @@ use super::*;
 use crate::api::methods::fixture::{Fixture, read, recorded, written};
 use crate::api::wire::{CoordinateRecord, Encode, LocationsReply, Text};
 use crate::rpc::Fault;
-use crate::store::catalog::{Location, Operation, Registration};
+use crate::store::catalog::{Operation, Registration};
+use crate::store::coordinate::Location;
 use crate::types::{Address, Coordinate, Meta, Node};
 
 async fn register(fixture: &Fixture, node: &str) {
@@ -38,7 +39,9 @@ async fn locate(fixture: &Fixture, node: &str, numbers: &CoordinateRecord) {
         node: node.parse().unwrap(),
         coordinate: coordinate.unwrap(),
     };
-    fixture.write(Operation::Locate(vec![location])).await;
+    fixture
+        .write(crate::store::Operation::Coordinate(vec![location]))
+        .await;
 }
 
 const FILES: [&str; 2] = ["agent_coordinate.json", "check_coordinate.json"];
@@ -128,7 +131,7 @@ async fn an_update_shows_within_a_period() {
     register(&fixture, "n1").await;
     let mut watcher = api
         .reader()
-        .watch(&WatchKey::NodeLocation("n1".parse().unwrap()));
+        .watch(&Scope::from(Coordinates::scope_of(&"n1".parse().unwrap())));
     let request = update_of("n1", Some(&Coordinate::START));
     assert_eq!(fixture.ask("Coordinate.Update", &request).await, [0x80]);
     watcher.changed().await;

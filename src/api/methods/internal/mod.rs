@@ -17,7 +17,9 @@ use crate::filter::{HealthRow, NodeRow, RowKind};
 use crate::gossip::keyring::Key;
 use crate::gossip::serf::KeyOperation;
 use crate::rpc::{Answered, Call, Fault};
-use crate::store::catalog::{NodeEntry, State, WatchKey};
+use crate::store::Scope;
+use crate::store::State;
+use crate::store::catalog::{NodeEntry, WatchKey};
 use crate::types::{Datacenter, NodeName, RequestContext};
 
 /// What a caller is told that has proven nothing about itself, before it learns or changes a key.
@@ -67,7 +69,7 @@ impl Read for NodeInfo {
         })
     }
 
-    fn scopes(&self, _: &State) -> Vec<WatchKey> {
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         match self.name.clone() {
             Some(name) => vec![
                 WatchKey::NodeServices(name.clone()),
@@ -86,7 +88,7 @@ impl Read for NodeInfo {
         state: &'a State,
         datacenter: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        let node = self.name.iter().filter_map(|name| state.node(name));
+        let node = self.name.iter().filter_map(|name| state.catalog.node(name));
         node.filter_map(|entry| dump(entry, &self.selection, datacenter))
     }
 }
@@ -105,7 +107,7 @@ impl Read for NodeDump {
         Selection::new(&request.options, RowKind::Node).map(Self)
     }
 
-    fn scopes(&self, _: &State) -> Vec<WatchKey> {
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         everything()
     }
 
@@ -115,6 +117,7 @@ impl Read for NodeDump {
         datacenter: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>> {
         state
+            .catalog
             .nodes()
             .filter_map(|entry| dump(entry, &self.0, datacenter))
     }
@@ -141,13 +144,18 @@ impl Read for ServiceDump {
         })
     }
 
-    fn scopes(&self, _: &State) -> Vec<WatchKey> {
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
         everything()
     }
 
     fn size(&self, state: &State) -> usize {
-        self.selection
-            .weigh(state.instance_count().try_into().unwrap_or(usize::MAX))
+        self.selection.weigh(
+            state
+                .catalog
+                .instance_count()
+                .try_into()
+                .unwrap_or(usize::MAX),
+        )
     }
 
     fn rows<'a>(

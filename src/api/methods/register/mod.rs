@@ -10,7 +10,8 @@ use crate::api::wire::{
 };
 use crate::api::{MethodError, Resource, Right};
 use crate::clock;
-use crate::store::catalog::{Deregistration, NodeEntry, Operation, Refusal, Registration, State};
+use crate::store::State;
+use crate::store::catalog::{Deregistration, NodeEntry, Operation, Refusal, Registration};
 use crate::types::{NodeId, NodeName, RequestContext, ServiceId};
 
 /// Longest wait until the pool knows whether a node has taken the place of another one.
@@ -77,9 +78,9 @@ impl Write for Register {
             // A registration that replaces the node asks the same by itself.
             operations.extend(own.filter(|_| registration.skip_node_update));
         }
-        warn_of_names(&registration, &server.reader.state());
+        warn_of_names(&registration, &server.reader.catalog());
         if let Some(service) = registration.service.as_ref().filter(|_| self.in_mesh)
-            && server.reader.state().service(&service.name).is_none()
+            && server.reader.catalog().service(&service.name).is_none()
         {
             tracing::warn!(
                 service = %service.name,
@@ -159,11 +160,11 @@ pub(in crate::api) fn rights_to_register<'a>(
     state: &'a State,
 ) -> Vec<Right<'a>> {
     let (node, service) = (&registration.node, registration.service.as_ref());
-    let (host, mut rights) = (state.node(&node.name), Vec::new());
+    let (host, mut rights) = (state.catalog.node(&node.name), Vec::new());
     if !registration.skip_node_update || host.is_none() {
         rights.push(Resource::NODE.write(node.name.as_str()));
         // A known id under a new name renames that node.
-        let renamed = node.id.and_then(|id| state.node_by_id(id));
+        let renamed = node.id.and_then(|id| state.catalog.node_by_id(id));
         rights.extend(renamed.map(|entry| right_to_change(entry, None)));
     }
     rights.extend(service.map(|service| Resource::SERVICE.write(service.name.as_str())));
@@ -188,7 +189,7 @@ pub(in crate::api) fn rights_to_deregister<'a>(
     what: &'a Deregistration,
     state: &'a State,
 ) -> Vec<Right<'a>> {
-    let Some(host) = state.node(what.node()) else {
+    let Some(host) = state.catalog.node(what.node()) else {
         return vec![Resource::NODE.write(what.node().as_str())];
     };
     let owner = match what {
@@ -219,7 +220,7 @@ async fn claim(
 ) -> Result<Option<Operation>, MethodError> {
     // The agent may just have replaced another one: give the pool time to find out.
     let until = clock::now() + SETTLED;
-    while server.reader.state().is_taken(node, id) && clock::now() < until {
+    while server.reader.catalog().is_taken(node, id) && clock::now() < until {
         tokio::time::sleep(LOOK).await;
     }
     if let (Some(pools), Some(source)) = (&server.membership, context.source)
@@ -227,14 +228,14 @@ async fn claim(
     {
         let owner = server
             .reader
-            .state()
+            .catalog()
             .node(node)
             .and_then(|entry| entry.node.id);
         let refusal = Refusal::NodeNameTaken {
             name: node.to_string(),
             owner: owner.map(|id| id.to_string()).unwrap_or_default(),
         };
-        return Err(MethodError::Refused(refusal));
+        return Err(MethodError::Refused(refusal.into()));
     }
     Ok(id.map(|id| Operation::Own(node.clone(), id)))
 }

@@ -211,7 +211,7 @@ async fn a_field_that_is_zero_takes_no_memory() {
         .await;
     assert!(answer.is_ok(), "{answer:?}");
     let state = fixture.methods.api.reader().state();
-    let entry = state.node(&"n1".parse().unwrap()).unwrap();
+    let entry = state.catalog.node(&"n1".parse().unwrap()).unwrap();
     assert_eq!(entry.instances().next().unwrap().service.rest, None);
 }
 

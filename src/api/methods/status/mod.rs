@@ -76,9 +76,8 @@ impl Lookup for Stats {
 /// this server knows no leader, so an agent may count itself fresh while the call waits.
 pub(super) async fn heartbeat(methods: &Methods, call: Call<'_>) -> Answered {
     let request: HeartbeatRequest = decode(call)?;
-    let keys = [WatchKey::ServiceHealth(
-        SERVERS_SERVICE.parse().map_err(MethodError::invalid)?,
-    )];
+    let keys =
+        [WatchKey::ServiceHealth(SERVERS_SERVICE.parse().map_err(MethodError::invalid)?).into()];
     let at_once = RequestContext {
         token: token(call),
         consistency: Consistency::Stale,

@@ -14,10 +14,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use crate::store::Refusal;
 use crate::store::catalog::{
-    Command, Corrupt, Deregistration, Instance, NodeEntry, Operation, Outcome, Refusal,
-    Registration, State, Writer,
+    Catalog, Deregistration, Instance, NodeEntry, Operation, Registration,
 };
+use crate::store::{Command, Corrupt, Outcome, Writer};
 use crate::types::{Check, CheckId, Index, Node, NodeName, ServiceId, ServiceName};
 
 /// Why a picture was not taken in. Nothing changed.
@@ -52,7 +53,7 @@ struct Told {
 /// A new picture of a service on the way into the catalog.
 struct Change<'a> {
     held: &'a Held,
-    before: &'a State,
+    before: &'a Catalog,
     name: &'a ServiceName,
     index: Index,
     operations: Vec<Operation>,
@@ -76,10 +77,10 @@ impl Held {
     pub(super) fn put_service(
         &mut self,
         name: &ServiceName,
-        picture: &State,
+        picture: &Catalog,
         index: Index,
     ) -> Result<(), HoldError> {
-        let before = self.writer.state();
+        let before = self.writer.catalog();
         let mut change = Change {
             held: self,
             before: &before,
@@ -102,7 +103,7 @@ impl Held {
     /// # Errors
     /// [`HoldError`].
     pub(super) fn drop_service(&mut self, name: &ServiceName) -> Result<(), HoldError> {
-        self.put_service(name, &State::default(), Index(u64::MAX))?;
+        self.put_service(name, &Catalog::default(), Index(u64::MAX))?;
         self.services.remove(name);
         Ok(())
     }
@@ -132,7 +133,7 @@ impl Held {
             return Ok(());
         };
         told.wanted = false;
-        let state = self.writer.state();
+        let state = self.writer.catalog();
         let is_host = state
             .node(name)
             .is_some_and(|it| it.instances().count() > 0);
@@ -163,10 +164,7 @@ impl Held {
             return Ok(());
         }
         let index = Index(self.writer.applied().0 + 1);
-        let command = Command {
-            request: 0,
-            operations,
-        };
+        let command = Command::new(0, operations);
         let outcomes = self.writer.apply(vec![(index, command)])?;
         match outcomes.into_iter().next() {
             Some(Outcome::Refused(refusal)) => Err(refusal.into()),
@@ -175,8 +173,8 @@ impl Held {
     }
 
     /// Forgets the nodes of a service that are not in the catalog any more.
-    fn forget_nodes(&mut self, before: &State, name: &ServiceName) {
-        let state = self.writer.state();
+    fn forget_nodes(&mut self, before: &Catalog, name: &ServiceName) {
+        let state = self.writer.catalog();
         for instance in before
             .service(name)
             .into_iter()
@@ -196,7 +194,7 @@ impl Held {
 
 impl Change<'_> {
     /// What turns what is held of the service into `picture`.
-    fn replace(&mut self, picture: &State) {
+    fn replace(&mut self, picture: &Catalog) {
         let mut rows: BTreeMap<&NodeName, Vec<&Instance>> = BTreeMap::new();
         for instance in picture
             .service(self.name)
@@ -306,7 +304,7 @@ impl Change<'_> {
     }
 
     /// Removes the instances that are not in `picture`, and nodes that nobody needs without them.
-    fn remove_gone(&mut self, picture: &State, rows: &BTreeMap<&NodeName, Vec<&Instance>>) {
+    fn remove_gone(&mut self, picture: &Catalog, rows: &BTreeMap<&NodeName, Vec<&Instance>>) {
         let old = self.before.service(self.name).into_iter();
         let mut left: BTreeMap<&NodeName, BTreeSet<&ServiceId>> = BTreeMap::new();
         for instance in old.flat_map(|it| it.instances()) {

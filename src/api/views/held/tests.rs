@@ -6,8 +6,9 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
+use crate::store::catalog::WatchKey;
 use crate::store::catalog::fragment::{Fragment, Owner, Stamps};
-use crate::store::catalog::{Reader, WatchKey, open_client, open_server};
+use crate::store::{Reader, open_client, open_server};
 use crate::types::{Address, CheckType, Meta, Service, Status, Weights};
 
 const NODES: u8 = 3;
@@ -115,7 +116,7 @@ fn check(of: u8, owner: Option<u8>, status: Status) -> Check {
 }
 
 /// What a server would answer about a service.
-fn picture(state: &State, name: &ServiceName) -> State {
+fn picture(state: &Catalog, name: &ServiceName) -> Catalog {
     let mut fragment = Fragment::default();
     let entry = state.service(name).into_iter();
     for instance in entry.flat_map(|it| it.instances()) {
@@ -148,7 +149,7 @@ struct World {
     reader: Reader,
     views: BTreeSet<ServiceName>,
     nodes: BTreeSet<NodeName>,
-    coming: BTreeMap<ServiceName, (State, Index)>,
+    coming: BTreeMap<ServiceName, (Catalog, Index)>,
 }
 
 impl World {
@@ -168,10 +169,7 @@ impl World {
 
     fn order(&mut self, operation: Operation) {
         let index = Index(self.servers.applied().0 + 1);
-        let command = Command {
-            request: 0,
-            operations: vec![operation],
-        };
+        let command = Command::new(0, vec![operation]);
         // A check of an instance that is not there is refused.
         drop(self.servers.apply(vec![(index, command)]).unwrap());
     }
@@ -192,7 +190,7 @@ impl World {
     }
 
     fn look(&mut self, name: &ServiceName) {
-        let state = self.servers.state();
+        let state = self.servers.catalog();
         let index = state.index_of(&WatchKey::ServiceHealth(name.clone()));
         let picture = picture(&state, name);
         self.coming.insert(name.clone(), (picture, index));
@@ -217,7 +215,7 @@ impl World {
     }
 
     fn want_node(&mut self, name: NodeName) {
-        let state = self.servers.state();
+        let state = self.servers.catalog();
         let Some(entry) = state.node(&name) else {
             return self.drop_node(&name);
         };
@@ -258,7 +256,7 @@ impl World {
 
     /// Only what views need is held.
     fn assert_bounded(&self) {
-        let state = self.reader.state();
+        let state = self.reader.catalog();
         for entry in state.services() {
             assert!(self.views.contains(&entry.name), "{:?}", entry.name);
             assert!(!entry.is_empty());
@@ -339,7 +337,7 @@ proptest! {
         for name in world.nodes.clone() {
             world.drop_node(&name);
         }
-        let state = world.reader.state();
+        let state = world.reader.catalog();
         prop_assert_eq!((state.nodes().count(), state.services().count()), (0, 0));
     }
 }

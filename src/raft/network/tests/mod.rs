@@ -31,7 +31,8 @@ use crate::raft::snapshots::{Image, Incoming};
 use crate::raft::types::Proposal;
 use crate::raft::{FreshError, ProposeError};
 use crate::rpc::Pending;
-use crate::store::catalog::{Command, Deregistration, Operation, Outcome, stored};
+use crate::store::catalog::{Deregistration, Operation};
+use crate::store::{Command, Outcome, stored};
 use crate::types::{Consistency, Index};
 
 mod checked;
@@ -159,7 +160,7 @@ impl Answers for Node {
                     return Err(ProposeError::Busy { limit: 3 });
                 }
                 let index = Index(command.len() as u64);
-                Ok(Outcome::Applied { index })
+                Ok(Outcome::applied(index))
             };
             commands.into_iter().map(result).collect()
         })
@@ -312,10 +313,7 @@ fn busy() -> Bytes {
 
 fn named(node: &str, times: usize) -> Bytes {
     let node = Deregistration::Node(node.parse().unwrap());
-    stored::encode(&Command {
-        request: 0,
-        operations: vec![Operation::Deregister(node); times],
-    })
+    stored::encode(&Command::new(0, vec![Operation::Deregister(node); times]))
 }
 
 /// A command of a later release, with a body of so many octets.
@@ -397,11 +395,7 @@ async fn followers_ask_the_leader() {
         .propose(FOLLOWER, world.address, commands)
         .await
         .unwrap();
-    let applied = |index| {
-        Ok(Outcome::Applied {
-            index: Index(index),
-        })
-    };
+    let applied = |index| Ok(Outcome::applied(Index(index)));
     let busy = Err(ProposeError::Busy { limit: 3 });
     assert_eq!(
         outcomes,
@@ -629,4 +623,40 @@ async fn a_server_that_comes_back_is_reached_again() {
     let mut client = world.client().await;
     client.vote(request(), option()).await.unwrap();
     assert_eq!(world.network.signs.len(), 1);
+}
+
+#[test]
+fn outcomes_come_back_and_keep_the_form_that_earlier_releases_know() {
+    use super::message::WireOutcome;
+    use crate::store::Reply;
+    use crate::store::catalog::Refusal;
+
+    let (node, name, owner) = ("n".into(), "n".into(), "o".into());
+    let replies = vec![Reply::Condition(true)];
+    for (outcome, octets) in [
+        (Outcome::applied(Index(7)), &b"\0\x07"[..]),
+        (
+            Outcome::Refused(Refusal::MissingService { node }.into()),
+            b"\x01\x01n",
+        ),
+        (
+            Outcome::Refused(Refusal::NodeNameTaken { name, owner }.into()),
+            b"\x02\x01n\x01o",
+        ),
+        (
+            Outcome::Applied {
+                index: Index(7),
+                replies,
+            },
+            b"\x03\0\x07\x01\0\x01",
+        ),
+    ] {
+        let read = |octets| postcard::from_bytes::<WireOutcome>(octets).map(Outcome::from);
+        assert_eq!(read(octets).unwrap(), outcome);
+        assert!((0..octets.len()).all(|end| read(&octets[..end]).is_err()));
+        assert_eq!(
+            postcard::to_stdvec(&WireOutcome::from(outcome)).unwrap(),
+            octets
+        );
+    }
 }

@@ -18,7 +18,7 @@ use crate::raft::node::{Core, Fate, Way};
 use crate::raft::peer::AskError;
 use crate::raft::status::Role;
 use crate::raft::types::ServerId;
-use crate::store::catalog::Outcome;
+use crate::store::Outcome;
 
 /// Batches that may be on their way at once, to whomever.
 const BATCHES_MAX: usize = 64;
@@ -163,7 +163,7 @@ impl Sender {
 /// Gives callers their outcomes, once they find here what they have written.
 async fn answer(core: &Core, answered: Vec<(Caller, Result<Outcome, Fate>)>) {
     let index = |(_, result): &(_, Result<Outcome, Fate>)| match result {
-        Ok(Outcome::Applied { index }) => Some(*index),
+        Ok(Outcome::Applied { index, .. }) => Some(*index),
         _ => None,
     };
     if let Some(last) = answered.iter().filter_map(index).max() {

@@ -10,7 +10,8 @@ use crate::raft::proposer::Porter;
 use crate::raft::status::Status;
 use crate::raft::{self, FreshError, Identity, Raft};
 use crate::rpc::Pending;
-use crate::store::catalog::{Command, Deregistration, Operation, open_server, stored};
+use crate::store::catalog::{Deregistration, Operation};
+use crate::store::{Command, open_server, stored};
 use crate::task::Tasks;
 use crate::types::{Consistency, Index};
 
@@ -60,10 +61,10 @@ async fn alone(tasks: &Tasks) -> Raft {
 
 fn command() -> Bytes {
     let gone = "gone".parse().unwrap();
-    stored::encode(&Command {
-        request: 0,
-        operations: vec![Operation::Deregister(Deregistration::Node(gone))],
-    })
+    stored::encode(&Command::new(
+        0,
+        vec![Operation::Deregister(Deregistration::Node(gone))],
+    ))
 }
 
 fn queued() -> (Queued, oneshot::Receiver<Result<Outcome, Fate>>) {
@@ -158,7 +159,7 @@ async fn everybody_gets_the_outcomes_of_their_own_commands() {
     let ours = [one.unwrap(), two.unwrap()];
     let mut all: Vec<_> = ours.iter().chain(&theirs).cloned().collect();
     let index = |outcome: &Result<Outcome, Fate>| match outcome {
-        Ok(Outcome::Applied { index }) => index.0,
+        Ok(Outcome::Applied { index, .. }) => index.0,
         other => panic!("{other:?}"),
     };
     // Each caller's in their order, and none twice.

@@ -11,7 +11,7 @@ use openraft::alias::SnapshotMetaOf;
 
 use crate::raft::log_store::room;
 use crate::raft::types::Types;
-use crate::store::catalog::State;
+use crate::store::State;
 
 use super::{Image, ImageError, Incoming, Partial, Place, To, remove};
 

@@ -6,10 +6,10 @@ use imbl::OrdSet;
 
 use crate::store::catalog::index::Slot;
 use crate::store::catalog::keyed::{Addressed, ByCheckId, ById, ByOwner, Counted};
+use crate::store::catalog::keys::WatchKey;
 use crate::store::catalog::state::{CheckEntry, Instance, ServiceEntry};
 use crate::store::catalog::tally::Tally;
 use crate::store::catalog::view::ServiceView;
-use crate::store::catalog::watch::WatchKey;
 use crate::types::{Check, Index, NodeName, Rest, Service, ServiceId, ServiceName};
 
 use super::{Broken, Edit, Touch};

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use crate::types::{Index, NodeName, ServiceId, ServiceName};
 
-use super::state::{Instance, NodeEntry, ServiceEntry, State};
-use super::watch::WatchKey;
+use super::keys::WatchKey;
+use super::state::{Catalog, Instance, NodeEntry, ServiceEntry};
 
 pub(super) mod build;
 
@@ -19,28 +19,38 @@ mod nodes;
 
 pub(super) use self::checks::is_same_check;
 pub(super) use self::instances::is_same_service;
+pub(super) use crate::store::change::Broken;
 
 /// What a batch has touched: nothing outside of it differs from the published state.
 #[derive(Debug, Default)]
-pub(super) struct Changes {
+pub(in crate::store) struct Changes {
+    /// Events of the last operation, to which the other tables have yet to react.
+    pub(in crate::store) events: Vec<NodeEvent>,
     /// Reads that may see something new, some of them several times.
-    pub(super) keys: Vec<WatchKey>,
+    pub(in crate::store) keys: Vec<WatchKey>,
     /// Nodes added, changed or removed.
     pub(super) nodes: BTreeSet<NodeName>,
     /// Instances that DNS may see differently, by service, as node and id.
     pub(super) instances: BTreeMap<ServiceName, BTreeSet<(NodeName, ServiceId)>>,
 }
 
-/// An invariant of the state that did not hold.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Broken(pub(super) &'static str);
+/// A change of a node that other tables follow.
+#[derive(Debug)]
+pub(in crate::store) enum NodeEvent {
+    Removed(NodeName),
+    /// The node has another name, or another spelling of it.
+    Renamed {
+        from: NodeName,
+        to: NodeName,
+    },
+}
 
 /// Changes `state` at `index`.
 #[derive(Debug)]
 pub(super) struct Edit<'a> {
-    pub(super) state: &'a mut State,
+    pub(super) state: &'a mut Catalog,
     /// What readers see: a name that they know keeps its slot.
-    pub(super) published: &'a State,
+    pub(super) published: &'a Catalog,
     pub(super) changes: &'a mut Changes,
     pub(super) index: Index,
 }

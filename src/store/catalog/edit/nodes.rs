@@ -5,12 +5,12 @@ use std::sync::Arc;
 use imbl::OrdSet;
 
 use crate::store::catalog::keyed::{Addressed, ById};
-use crate::store::catalog::state::{Instance, LocationEntry, NodeEntry, State};
+use crate::store::catalog::keys::WatchKey;
+use crate::store::catalog::state::{Catalog, Instance, NodeEntry};
 use crate::store::catalog::view::{NodeView, Standing};
-use crate::store::catalog::watch::WatchKey;
-use crate::types::{Coordinate, Node, NodeName};
+use crate::types::{Node, NodeName};
 
-use super::{Broken, Edit, Touch};
+use super::{Broken, Edit, NodeEvent, Touch};
 
 impl Edit<'_> {
     /// Adds a node that is not there.
@@ -24,7 +24,6 @@ impl Edit<'_> {
             modify_index: index,
             services_index: index,
             checks_index: index,
-            location: None,
             instances: OrdSet::new(),
             checks: OrdSet::new(),
             own_checks: OrdSet::new(),
@@ -84,12 +83,10 @@ impl Edit<'_> {
         if has_checks {
             self.touch_check_table();
         }
-        if let Some(location) = entry.location.take() {
-            if other_name {
-                self.leave_location(old);
-            }
-            entry.location = Some(self.locate(&name, location.coordinate));
-        }
+        self.changes.events.push(NodeEvent::Renamed {
+            from: old.clone(),
+            to: name.clone(),
+        });
         entry.modify_index = self.index;
         entry.services_index = self.index;
         entry.node = Arc::new(node);
@@ -129,24 +126,7 @@ impl Edit<'_> {
         self.state.nodes.remove(name);
         self.unlist_node(&entry.node);
         self.leave_name(&entry.node.name);
-        if entry.location.is_some() {
-            self.leave_location(&entry.node.name);
-        }
-        Ok(())
-    }
-
-    /// Says where a stored node is in the network, unless that is known already.
-    pub(in crate::store::catalog) fn locate_node(
-        &mut self,
-        name: &NodeName,
-        coordinate: Coordinate,
-    ) -> Result<(), Broken> {
-        let known = self.node(name)?.location.as_ref();
-        if known.is_some_and(|known| known.coordinate == coordinate) {
-            return Ok(());
-        }
-        let location = self.locate(name, coordinate);
-        self.node_mut(name)?.location = Some(location);
+        self.changes.events.push(NodeEvent::Removed(name.clone()));
         Ok(())
     }
 
@@ -168,26 +148,6 @@ impl Edit<'_> {
             self.mark(&instance);
         }
         Ok(())
-    }
-
-    fn locate(&mut self, name: &NodeName, coordinate: Coordinate) -> Arc<LocationEntry> {
-        self.touch_locations(name);
-        Arc::new(LocationEntry {
-            coordinate,
-            modify_index: self.index,
-        })
-    }
-
-    fn leave_location(&mut self, name: &NodeName) {
-        self.state.tables.location_extinction = self.index;
-        self.touch_locations(name);
-    }
-
-    fn touch_locations(&mut self, name: &NodeName) {
-        self.state.tables.locations = self.index;
-        self.changes.keys.push(WatchKey::Locations);
-        let location = WatchKey::NodeLocation(name.clone());
-        self.changes.keys.push(location);
     }
 
     fn insert_node(&mut self, entry: NodeEntry) {
@@ -221,7 +181,7 @@ impl Edit<'_> {
     }
 }
 
-impl State {
+impl Catalog {
     /// Counts a node, and adds what leads to it: its id, address and name's end.
     pub(super) fn list_node(&mut self, node: &Node) {
         self.tally.count_node(node, true);

@@ -1,259 +1,126 @@
-//! Snapshots of a whole state as octets.
+//! Sections 1 to 3 of a snapshot: the indexes, all services, then each node with what is on it.
 //!
-//! Owns the order of what a snapshot holds: the indexes of the tables, then all services, then each
-//! node with what is on it, then the numbers of each, without which it is not whole. `chunks` has
-//! the frames around that, `rows` the fields of each entry, `stored` those of the model.
-//!
-//! Both ways it streams: beside the state, memory is taken for a chunk and one entry where it is
-//! written, for a few chunks and their entries where it is read.
-//!
-//! **Invariant**: equal states have equal octets, on every server, however each came by its state.
-//! So the octets also tell whether two servers hold the same ([`State::digest`]).
+//! Coordinates stand with their nodes here, as before they had a table, so that servers of both
+//! releases read each other's snapshots.
 
-mod chunks;
 mod rows;
 
 use std::io;
-use std::panic::resume_unwind;
-use std::sync::mpsc;
-use std::thread;
+use std::sync::Arc;
 
+use self::rows::{Counts, Heads, NodePart};
 use super::edit::Broken;
 use super::edit::build::{Builder, Host, Hosted, ServiceRow};
-use super::state::State;
-use super::stored::{Decoder, StoredError};
+use crate::store::State;
+use crate::store::coordinate::{self, Coordinates, Location};
+use crate::store::snapshot::chunks::{ChunkWriter, END, Section};
+use crate::store::snapshot::error::{SHORT, SnapshotError, Unfit};
+use crate::store::stored::Decoder;
 
-use chunks::{ChunkReader, ChunkWriter, Section};
-use rows::{Counts, Heads, NodePart};
+const TABLES: Section = 1;
+const SERVICES: Section = 2;
+const NODES: Section = 3;
 
-/// Why octets are no snapshot. Nothing changed; the same octets fail again.
-#[derive(Debug, thiserror::Error)]
-pub enum SnapshotError {
-    /// The octets cannot be had.
-    #[error("cannot read the snapshot: {0}")]
-    Read(#[source] io::Error),
-    /// Something else than a snapshot.
-    #[error("this is no snapshot of the catalog")]
-    Foreign,
-    /// Octets are missing at the end.
-    #[error("the snapshot is cut off after {octets} octets")]
-    Cut {
-        /// How many there are.
-        octets: u64,
-    },
-    /// A later release wrote it, and this one would understand it in part only.
-    #[error("the snapshot needs a later release of herald: {what} ({number})")]
-    Newer {
-        /// What this release does not know.
-        what: &'static str,
-        /// Its number, or how many octets there are of it.
-        number: u64,
-    },
-    /// The octets are not those that were written.
-    #[error("the snapshot is damaged in the chunk at octet {at}: {cause}")]
-    Damaged {
-        /// Where the chunk starts.
-        at: u64,
-        /// What is wrong.
-        #[source]
-        cause: StoredError,
-    },
-    /// Its entries contradict each other.
-    #[error("the snapshot contradicts itself: {what}")]
-    Broken {
-        /// The broken invariant.
-        what: &'static str,
-    },
+/// Whether this module reads the section.
+pub(in crate::store) fn has(section: Section) -> bool {
+    matches!(section, TABLES..=NODES | END)
 }
 
-impl From<Broken> for SnapshotError {
-    fn from(Broken(what): Broken) -> Self {
-        Self::Broken { what }
-    }
+/// Clears the count of changes, which upgraded servers began at different points.
+pub(in crate::store) fn comparable(state: &State) -> State {
+    let mut state = state.clone();
+    Arc::make_mut(&mut state.catalog).tables.instance_changes = 0;
+    state
 }
 
-/// Writes `state`, streaming. Many small writes are made into few: `out` needs no buffer.
-///
-/// # Errors
-/// Those of `out`; then what was written is no snapshot.
-pub fn write(state: &State, out: &mut impl io::Write) -> io::Result<()> {
-    let mut chunks = ChunkWriter::start(out)?;
+/// Writes the sections, and counts their entries.
+pub(in crate::store) fn write(
+    state: &State,
+    chunks: &mut ChunkWriter<'_, impl io::Write>,
+) -> io::Result<Counts> {
     let heads = Heads {
         applied: state.applied,
-        tables: state.tables,
+        tables: state.catalog.tables,
+        location_indexes: (state.coordinates.changed, state.coordinates.removed),
     };
     let mut counts = Counts::default();
-    chunks.entry(Section::Tables, |fields| heads.put(fields))?;
-    for service in state.services() {
+    chunks.entry(TABLES, |fields| heads.put(fields))?;
+    for service in state.catalog.services() {
         counts.services += 1;
-        chunks.entry(Section::Services, |fields| {
+        chunks.entry(SERVICES, |fields| {
             rows::put_service(service, fields);
         })?;
     }
-    for node in state.nodes() {
+    for node in state.catalog.nodes() {
         counts.nodes += 1;
-        chunks.entry(Section::Nodes, |fields| rows::put_node(node, fields))?;
+        let place = state.coordinates.of(&node.node.name);
+        let place = place.map(|row| (row.value.coordinate, row.modify_index));
+        chunks.entry(NODES, |fields| rows::put_node(node, place, fields))?;
         for instance in node.instances() {
             counts.instances += 1;
-            chunks.entry(Section::Nodes, |fields| {
+            chunks.entry(NODES, |fields| {
                 rows::put_instance(instance, fields);
             })?;
         }
         for check in node.checks() {
             counts.checks += 1;
-            chunks.entry(Section::Nodes, |fields| rows::put_check(check, fields))?;
+            chunks.entry(NODES, |fields| rows::put_check(check, fields))?;
         }
     }
-    chunks.entry(Section::End, |fields| counts.put(fields))?;
-    chunks.finish()
+    Ok(counts)
 }
-
-/// Reads the state that [`write()`] wrote, streaming, and no further than to its end. It is on its
-/// own: nobody sees it before [`Writer::install`](super::Writer::install).
-///
-/// One thread reads, checks and decodes, while this one makes a state of it; where the system has no
-/// thread to give, both are done by this one.
-///
-/// # Errors
-/// [`SnapshotError`].
-pub fn read(input: &mut (impl io::Read + Send)) -> Result<State, SnapshotError> {
-    let (entries, queue) = mpsc::sync_channel(PORTIONS_MAX);
-    let from = &mut *input;
-    let both = thread::scope(|scope| {
-        let decoding = thread::Builder::new()
-            .name("herald-decode".to_owned())
-            .spawn_scoped(scope, move || {
-                decode(from, |portion| entries.send(portion).is_ok())
-            })
-            .ok()?;
-        let mut reading = Reading::default();
-        let read = queue
-            .iter()
-            .flatten()
-            .try_for_each(|entry| reading.entry(entry));
-        // Who decodes ends where nobody wants more.
-        drop(queue);
-        let decoded = decoding.join().unwrap_or_else(|panic| resume_unwind(panic));
-        Some(
-            read.map_err(SnapshotError::from)
-                .and(decoded)
-                .and_then(|()| reading.finish()),
-        )
-    });
-    both.unwrap_or_else(|| read_alone(input))
-}
-
-/// The same by this thread alone.
-pub(super) fn read_alone(input: &mut impl io::Read) -> Result<State, SnapshotError> {
-    let mut reading = Reading::default();
-    let mut read = Ok(());
-    let decoded = decode(input, |portion| {
-        read = portion
-            .into_iter()
-            .try_for_each(|entry| reading.entry(entry));
-        read.is_ok()
-    });
-    read?;
-    decoded?;
-    reading.finish()
-}
-
-/// Portions of entries that may wait to be built in, each those of one chunk.
-const PORTIONS_MAX: usize = 4;
 
 /// What the state is made of.
 #[derive(Debug)]
-enum Entry {
+pub(in crate::store) enum Entry {
     Tables(Heads),
     Service(ServiceRow),
     Node(Box<Hosted>),
-    End(Counts),
-}
-
-/// Hands on what `input` holds, until its end or until nobody wants more, as `hand_on` says.
-fn decode(
-    input: &mut impl io::Read,
-    mut hand_on: impl FnMut(Vec<Entry>) -> bool,
-) -> Result<(), SnapshotError> {
-    let mut chunks = ChunkReader::start(input)?;
-    let mut decoding = Decoding::default();
-    let mut pending = Vec::new();
-    let mut section = Section::Tables;
-    loop {
-        section = chunks.next(&mut pending, section)?;
-        let mut from = Decoder::new(&pending, 0);
-        while let Some(entry) = from.whole_record().map_err(|cause| chunks.failed(cause))? {
-            let taken = decoding.take(section, entry);
-            taken.map_err(|error| error.tell(|cause| chunks.failed(cause)))?;
-        }
-        let done = pending.len() - from.len();
-        pending.drain(..done);
-        let wanted = hand_on(std::mem::take(&mut decoding.portion));
-        if section == Section::End && !pending.is_empty() {
-            return Err(Broken(SHORT).into());
-        }
-        if section == Section::End || !wanted {
-            return Ok(());
-        }
-    }
-}
-
-/// What is wrong with a snapshot that lacks something.
-const SHORT: &str = "it does not hold what its end says";
-
-/// Why an entry is of no use.
-enum Unfit {
-    Stored(StoredError),
-    Broken(Broken),
-}
-
-impl From<StoredError> for Unfit {
-    fn from(error: StoredError) -> Self {
-        Self::Stored(error)
-    }
-}
-
-impl From<Broken> for Unfit {
-    fn from(broken: Broken) -> Self {
-        Self::Broken(broken)
-    }
-}
-
-impl Unfit {
-    fn tell(self, failed: impl FnOnce(StoredError) -> SnapshotError) -> SnapshotError {
-        match self {
-            Self::Stored(cause) => failed(cause),
-            Self::Broken(broken) => broken.into(),
-        }
-    }
+    /// An entry of a later table, which is only counted here.
+    Later,
+    End(Counts, Coordinates),
 }
 
 /// Entries on their way.
 #[derive(Debug, Default)]
-struct Decoding {
+pub(in crate::store) struct Decoding {
     /// The node that instances and checks are added to.
     open: Option<Host>,
-    portion: Vec<Entry>,
+    coordinates: Coordinates,
+    pub(in crate::store) portion: Vec<Entry>,
 }
 
 impl Decoding {
-    fn take(&mut self, section: Section, mut from: Decoder<'_>) -> Result<(), Unfit> {
+    pub(in crate::store) fn take(
+        &mut self,
+        section: Section,
+        mut from: Decoder<'_>,
+    ) -> Result<(), Unfit> {
         let from = &mut from;
-        if section != Section::Nodes {
+        if section != NODES {
             self.close()?;
         }
         self.portion.push(match section {
-            Section::Tables => Entry::Tables(Heads::take(from)?),
-            Section::Services => Entry::Service(rows::take_service(from)?),
-            Section::Nodes => return self.part(NodePart::take(from)?),
-            Section::End => Entry::End(Counts::take(from)?),
+            TABLES => Entry::Tables(Heads::take(from)?),
+            SERVICES => Entry::Service(rows::take_service(from)?),
+            NODES => return self.part(NodePart::take(from)?),
+            END => Entry::End(Counts::take(from)?, std::mem::take(&mut self.coordinates)),
+            _ => Entry::Later,
         });
         Ok(())
     }
 
     fn part(&mut self, part: NodePart) -> Result<(), Unfit> {
         match (part, &mut self.open) {
-            (NodePart::Node(row), _) => {
+            (NodePart::Node(row, place), _) => {
+                if let Some((coordinate, index)) = place {
+                    let node = row.node.name.clone();
+                    self.coordinates.restore(
+                        &coordinate::key(&node),
+                        Location { node, coordinate },
+                        index,
+                    );
+                }
                 self.close()?;
                 self.open = Some(Host::new(row));
             }
@@ -276,19 +143,20 @@ impl Decoding {
 
 /// What was read so far.
 #[derive(Debug, Default)]
-struct Reading {
+pub(in crate::store) struct Reading {
     builder: Builder,
     heads: Option<Heads>,
     found: Counts,
-    told: Option<Counts>,
+    told: Option<(Counts, Coordinates)>,
 }
 
 impl Reading {
-    fn entry(&mut self, entry: Entry) -> Result<(), Broken> {
+    pub(in crate::store) fn entry(&mut self, entry: Entry) -> Result<(), Broken> {
         match entry {
             Entry::Tables(heads) if self.heads.is_none() => self.heads = Some(heads),
-            Entry::End(counts) if self.told.is_none() => self.told = Some(counts),
-            Entry::Tables(_) | Entry::End(_) => return Err(Broken("an entry comes twice")),
+            Entry::End(counts, places) if self.told.is_none() => self.told = Some((counts, places)),
+            Entry::Later => self.found.later += 1,
+            Entry::Tables(_) | Entry::End(..) => return Err(Broken("an entry comes twice")),
             Entry::Service(row) => {
                 self.found.services += 1;
                 self.builder.service(row)?;
@@ -304,49 +172,14 @@ impl Reading {
         Ok(())
     }
 
-    fn finish(self) -> Result<State, SnapshotError> {
-        if self.told.as_ref() != Some(&self.found) {
-            return Err(Broken(SHORT).into());
-        }
+    /// Completes `state`, which has the later tables.
+    pub(in crate::store) fn finish(self, mut state: State) -> Result<State, SnapshotError> {
+        let end = self.told.filter(|(counts, _)| *counts == self.found);
+        (_, state.coordinates) = end.ok_or(Broken(SHORT))?;
         let heads = self.heads.ok_or(Broken("it has no indexes"))?;
-        Ok(self.builder.finish(heads.applied, heads.tables)?)
-    }
-}
-
-impl State {
-    /// A number that servers with equal states agree on: same entries with same indexes, spellings
-    /// and position in the log. It takes about as long as to write a snapshot.
-    ///
-    /// # Panics
-    /// Never: nothing is written to what could fail.
-    pub fn digest(&self) -> u64 {
-        // Servers that were upgraded count changes from different points; no entry depends on that.
-        let mut state = self.clone();
-        state.tables.instance_changes = 0;
-        let mut digest = Digest::default();
-        write(&state, &mut digest).expect("counting octets together does not fail");
-        digest.0
-    }
-}
-
-/// FNV-1a over 64 bits: against mistakes, not against foes.
-#[derive(Debug)]
-struct Digest(u64);
-
-impl Default for Digest {
-    fn default() -> Self {
-        Self(0xcbf2_9ce4_8422_2325)
-    }
-}
-
-impl io::Write for Digest {
-    fn write(&mut self, octets: &[u8]) -> io::Result<usize> {
-        for octet in octets {
-            self.0 = (self.0 ^ u64::from(*octet)).wrapping_mul(0x0000_0100_0000_01b3);
-        }
-        Ok(octets.len())
-    }
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
+        (state.coordinates.changed, state.coordinates.removed) = heads.location_indexes;
+        state.catalog = Arc::new(self.builder.finish(heads.tables)?);
+        state.applied = heads.applied;
+        Ok(state)
     }
 }

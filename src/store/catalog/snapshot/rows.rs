@@ -2,17 +2,17 @@
 //! they are for ever: see the invariants of `catalog::stored`.
 
 use crate::store::catalog::edit::build::{NodeRow, Row, ServiceRow};
-use crate::store::catalog::state::{
-    CheckEntry, Instance, LocationEntry, NodeEntry, ServiceEntry, Tables,
-};
-use crate::store::catalog::stored::{Decoder, Record, Stored, StoredError};
-use crate::types::{Check, Index, Service};
+use crate::store::catalog::state::{CheckEntry, Instance, NodeEntry, ServiceEntry, Tables};
+use crate::store::stored::{Decoder, Record, Stored, StoredError};
+use crate::types::{Check, Coordinate, Index, Service};
 
-/// What is known of the whole.
+/// Header of a snapshot: the applied index and the indexes of whole tables.
 #[derive(Debug)]
-pub(super) struct Heads {
+pub(in crate::store) struct Heads {
     pub(super) applied: Index,
     pub(super) tables: Tables,
+    /// Last change and last removal of a coordinate.
+    pub(super) location_indexes: (Index, Index),
 }
 
 impl Heads {
@@ -24,25 +24,27 @@ impl Heads {
         fields.required(&tables.checks);
         fields.required(&tables.node_extinction);
         fields.required(&tables.service_extinction);
-        fields.required(&tables.locations);
-        fields.required(&tables.location_extinction);
+        fields.required(&self.location_indexes);
         fields.field(&tables.instance_changes);
     }
 
     pub(super) fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
         from.record("octets after the last index of a table", |fields| {
+            let applied = fields.required()?;
+            let mut tables = Tables {
+                nodes: fields.required()?,
+                services: fields.required()?,
+                checks: fields.required()?,
+                node_extinction: fields.required()?,
+                service_extinction: fields.required()?,
+                instance_changes: 0,
+            };
+            let location_indexes = fields.required()?;
+            tables.instance_changes = fields.field()?;
             Ok(Self {
-                applied: fields.required()?,
-                tables: Tables {
-                    nodes: fields.required()?,
-                    services: fields.required()?,
-                    checks: fields.required()?,
-                    node_extinction: fields.required()?,
-                    service_extinction: fields.required()?,
-                    locations: fields.required()?,
-                    location_extinction: fields.required()?,
-                    instance_changes: fields.field()?,
-                },
+                applied,
+                tables,
+                location_indexes,
             })
         })
     }
@@ -50,19 +52,22 @@ impl Heads {
 
 /// How much there is.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Counts {
+pub(in crate::store) struct Counts {
     pub(super) services: u64,
     pub(super) nodes: u64,
     pub(super) instances: u64,
     pub(super) checks: u64,
+    /// Entries of later tables.
+    pub(in crate::store) later: u64,
 }
 
 impl Counts {
-    pub(super) fn put(&self, fields: &mut Record<'_>) {
+    pub(in crate::store) fn put(&self, fields: &mut Record<'_>) {
         fields.required(&self.services);
         fields.required(&self.nodes);
         fields.required(&self.instances);
         fields.required(&self.checks);
+        fields.field(&self.later);
     }
 
     pub(super) fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
@@ -72,6 +77,7 @@ impl Counts {
                 nodes: fields.required()?,
                 instances: fields.required()?,
                 checks: fields.required()?,
+                later: fields.field()?,
             })
         })
     }
@@ -98,7 +104,7 @@ pub(super) fn take_service(from: &mut Decoder<'_>) -> Result<ServiceRow, StoredE
 /// An entry of the section of nodes: each begins with its number.
 #[derive(Debug)]
 pub(super) enum NodePart {
-    Node(NodeRow),
+    Node(NodeRow, Option<(Coordinate, Index)>),
     Instance(Row<Service>),
     Check(Row<Check>),
 }
@@ -107,15 +113,18 @@ const NODE: u16 = 1;
 const INSTANCE: u16 = 2;
 const CHECK: u16 = 3;
 
-pub(super) fn put_node(entry: &NodeEntry, fields: &mut Record<'_>) {
+pub(super) fn put_node(
+    entry: &NodeEntry,
+    place: Option<(Coordinate, Index)>,
+    fields: &mut Record<'_>,
+) {
     fields.required(&NODE);
     fields.required(&*entry.node);
     fields.required(&entry.create_index);
     fields.required(&entry.modify_index);
     fields.required(&entry.services_index);
     fields.required(&entry.checks_index);
-    let location = entry.location.as_ref();
-    fields.field(&location.map(|entry| (entry.coordinate, entry.modify_index)));
+    fields.field(&place);
     fields.field(&entry.doubted);
 }
 
@@ -137,7 +146,7 @@ impl NodePart {
     pub(super) fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
         from.record("octets after the last field of an entry", |fields| {
             Ok(match u16::take(fields)? {
-                NODE => Self::Node(take_node(fields)?),
+                NODE => take_node(fields)?,
                 INSTANCE => Self::Instance(take_row(fields)?),
                 CHECK => Self::Check(take_row(fields)?),
                 number => {
@@ -149,21 +158,18 @@ impl NodePart {
     }
 }
 
-fn take_node(fields: &mut Decoder<'_>) -> Result<NodeRow, StoredError> {
-    Ok(NodeRow {
+fn take_node(fields: &mut Decoder<'_>) -> Result<NodePart, StoredError> {
+    let mut row = NodeRow {
         node: fields.required()?,
         create_index: fields.required()?,
         modify_index: fields.required()?,
         services_index: fields.required()?,
         checks_index: fields.required()?,
-        location: fields
-            .field::<Option<_>>()?
-            .map(|(coordinate, modify_index)| LocationEntry {
-                coordinate,
-                modify_index,
-            }),
-        doubted: fields.field()?,
-    })
+        doubted: false,
+    };
+    let place = fields.field()?;
+    row.doubted = fields.field()?;
+    Ok(NodePart::Node(row, place))
 }
 
 fn take_row<T: Stored>(fields: &mut Decoder<'_>) -> Result<Row<T>, StoredError> {

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::*;
 use crate::store::catalog::index::{Family, ServiceView, Subset, Target};
 
-fn view(catalog: &Catalog, service: &str) -> Arc<ServiceView> {
+fn view(catalog: &Store, service: &str) -> Arc<ServiceView> {
     let slot = catalog.reader.dns().service(service.as_bytes()).unwrap();
     slot.load().clone().unwrap()
 }
@@ -16,8 +16,8 @@ fn ids(subset: &Subset) -> Vec<&str> {
     instances.map(|view| view.id.as_str()).collect()
 }
 
-fn one(address: &str, tagged: &[(&str, &str)], node_address: &str) -> Catalog {
-    let mut catalog = Catalog::new();
+fn one(address: &str, tagged: &[(&str, &str)], node_address: &str) -> Store {
+    let mut catalog = Store::new();
     let mut web = service("a", "web", &[], address);
     for (label, address) in tagged {
         web = with_tagged(web, label, address);
@@ -28,7 +28,7 @@ fn one(address: &str, tagged: &[(&str, &str)], node_address: &str) -> Catalog {
 
 #[test]
 fn instances_are_in_order_of_their_records() {
-    let mut catalog = Catalog::new();
+    let mut catalog = Store::new();
     let instances = [
         ("host", "db.example.com"),
         ("v6", "2001:db8::1"),
@@ -69,7 +69,7 @@ fn instances_are_in_order_of_their_records() {
 
 #[test]
 fn those_left_out_are_counted_once() {
-    let mut catalog = Catalog::new();
+    let mut catalog = Store::new();
     let mut register = |id: &str, address: &str, checks| {
         let own = Some(service(id, "web", &["x"], address));
         catalog.change([registration(node("n1", "10.0.0.1"), own, checks)]);
@@ -109,7 +109,7 @@ fn those_left_out_are_counted_once() {
 
 #[test]
 fn a_name_whose_instances_all_fail_still_has_its_tags() {
-    let mut catalog = Catalog::new();
+    let mut catalog = Store::new();
     let own = Some(service("a", "web", &["Blue"], ""));
     let failing = vec![check("c", Some("a"), Status::Critical)];
     catalog.change([registration(node("n1", "10.0.0.1"), own, failing)]);
@@ -121,7 +121,7 @@ fn a_name_whose_instances_all_fail_still_has_its_tags() {
 
 #[test]
 fn dotted_names_have_empty_non_terminals() {
-    let mut catalog = Catalog::new();
+    let mut catalog = Store::new();
     let own = Some(service("a", "web", &["V1.2.b"], ""));
     catalog.change([registration(node("Rack.A.n1", "10.0.0.1"), own, vec![])]);
     let dns = catalog.reader.dns();
@@ -140,7 +140,7 @@ fn dotted_names_have_empty_non_terminals() {
 
 #[test]
 fn equal_addresses_are_known_as_possible_duplicates() {
-    let mut catalog = Catalog::new();
+    let mut catalog = Store::new();
     let mut put = |id: &str, address: &str, status| {
         let own = Some(service(id, "web", &[], address));
         let checks = vec![check(id, Some(id), status)];
@@ -221,7 +221,7 @@ fn a_slot_lives_until_its_name_goes() {
 
 #[test]
 fn an_output_alone_publishes_no_view() {
-    let mut catalog = Catalog::new();
+    let mut catalog = Store::new();
     let checks = vec![check("c", Some("a"), Status::Passing)];
     let own = Some(service("a", "web", &[], ""));
     catalog.change([registration(node("n1", "10.0.0.1"), own, checks)]);
@@ -234,7 +234,7 @@ fn an_output_alone_publishes_no_view() {
 
 #[test]
 fn node_views_carry_metadata_and_follow_the_node() {
-    let mut catalog = Catalog::new();
+    let mut catalog = Store::new();
     let mut own = node("N1", "10.0.0.1");
     own.meta = Meta::from_pairs([("k".to_owned(), "v".to_owned())]);
     own.tagged_addresses

@@ -10,8 +10,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::*;
-use crate::store::catalog::snapshot;
-use crate::store::catalog::stored::{decode, encode};
+use crate::store::snapshot;
+use crate::store::stored::{decode, encode};
 use crate::types::{CheckDefinition, Rest};
 
 fn path(file: &str) -> PathBuf {
@@ -99,8 +99,8 @@ fn later_commands() -> Vec<(&'static str, Command)> {
 }
 
 /// A catalog in which these commands were applied, and in which something of each kind has gone.
-fn catalog() -> Catalog {
-    let mut catalog = Catalog::new();
+fn catalog() -> Store {
+    let mut catalog = Store::new();
     for (_, command) in commands() {
         catalog.apply(command.operations);
     }
@@ -141,9 +141,9 @@ fn a_snapshot_of_this_format_is_read() {
     let octets = fs::read(path("catalog_with_changes.snapshot")).unwrap();
     let state = snapshot::read(&mut &octets[..]).unwrap();
     let expected = catalog();
-    let mut restored = Catalog::new();
+    let mut restored = Store::new();
     restored.writer.install(state).unwrap();
-    let text = |catalog: &Catalog| format!("{:?}", catalog.reader.state());
+    let text = |catalog: &Store| format!("{:?}", catalog.reader.state());
     assert_eq!(text(&restored), text(&expected));
     assert_eq!(snapshot_octets(), octets);
     // So do they agree on what they hold.
@@ -155,7 +155,7 @@ fn a_snapshot_of_this_format_is_read() {
 fn a_snapshot_from_before_changes_were_counted_is_read_and_written_as_it_was() {
     let octets = fs::read(path("catalog.snapshot")).unwrap();
     let state = snapshot::read(&mut &octets[..]).unwrap();
-    assert_eq!(state.nodes().count(), 3);
+    assert_eq!(state.catalog.nodes().count(), 3);
     let mut written = Vec::new();
     snapshot::write(&state, &mut written).unwrap();
     assert_eq!(written, octets);

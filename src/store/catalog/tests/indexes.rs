@@ -5,30 +5,42 @@ use std::task::{Context, Poll, Waker};
 
 use super::*;
 
-fn keys() -> Vec<(&'static str, WatchKey)> {
+fn keys() -> Vec<(&'static str, Scope)> {
     vec![
-        ("nodes", WatchKey::Nodes),
-        ("services", WatchKey::Services),
-        ("checks", WatchKey::Checks),
-        ("node n1", WatchKey::NodeServices(name("n1"))),
-        ("node n2", WatchKey::NodeServices(name("n2"))),
-        ("checks n1", WatchKey::NodeChecks(name("n1"))),
-        ("checks n2", WatchKey::NodeChecks(name("n2"))),
-        ("web", WatchKey::ServiceInstances(name("web"))),
-        ("checks web", WatchKey::ServiceChecks(name("web"))),
-        ("health web", WatchKey::ServiceHealth(name("web"))),
-        ("db", WatchKey::ServiceInstances(name("db"))),
-        ("checks db", WatchKey::ServiceChecks(name("db"))),
-        ("health db", WatchKey::ServiceHealth(name("db"))),
-        ("locations", WatchKey::Locations),
-        ("location n1", WatchKey::NodeLocation(name("n1"))),
-        ("location n2", WatchKey::NodeLocation(name("n2"))),
+        ("nodes", Scope::Catalog(Key::Nodes)),
+        ("services", Scope::Catalog(Key::Services)),
+        ("checks", Scope::Catalog(Key::Checks)),
+        ("node n1", Scope::Catalog(Key::NodeServices(name("n1")))),
+        ("node n2", Scope::Catalog(Key::NodeServices(name("n2")))),
+        ("checks n1", Scope::Catalog(Key::NodeChecks(name("n1")))),
+        ("checks n2", Scope::Catalog(Key::NodeChecks(name("n2")))),
+        ("web", Scope::Catalog(Key::ServiceInstances(name("web")))),
+        (
+            "checks web",
+            Scope::Catalog(Key::ServiceChecks(name("web"))),
+        ),
+        (
+            "health web",
+            Scope::Catalog(Key::ServiceHealth(name("web"))),
+        ),
+        ("db", Scope::Catalog(Key::ServiceInstances(name("db")))),
+        ("checks db", Scope::Catalog(Key::ServiceChecks(name("db")))),
+        ("health db", Scope::Catalog(Key::ServiceHealth(name("db")))),
+        ("locations", Scope::from(Coordinates::below(""))),
+        (
+            "location n1",
+            Scope::from(Coordinates::scope_of(&name("n1"))),
+        ),
+        (
+            "location n2",
+            Scope::from(Coordinates::scope_of(&name("n2"))),
+        ),
     ]
 }
 
 /// `web` runs on n1, `db` on n2; each has a check.
-fn catalog() -> Catalog {
-    let mut catalog = Catalog::new();
+fn catalog() -> Store {
+    let mut catalog = Store::new();
     for (number, service_name) in [("1", "web"), ("2", "db")] {
         let host = node(&format!("n{number}"), &format!("10.0.0.{number}"));
         let own = service(service_name, service_name, &["x"], "");
@@ -39,7 +51,7 @@ fn catalog() -> Catalog {
 }
 
 /// The keys whose index `operation` moves, which must be those that it wakes.
-fn moved(catalog: &mut Catalog, operation: Operation) -> Vec<&'static str> {
+fn moved(catalog: &mut Store, operation: Operation) -> Vec<&'static str> {
     let keys = keys();
     let before = catalog.reader.state();
     let mut watchers: Vec<_> = keys
@@ -174,20 +186,19 @@ fn a_coordinate_moves_only_what_shows_coordinates() {
     assert_eq!(moved(&mut catalog, locate("N1", 1)), [""; 0]);
     assert_eq!(moved(&mut catalog, locate("n1", 2)), expected);
     assert_eq!(moved(&mut catalog, locate("n9", 2)), [""; 0]);
-    let entry = catalog.reader.state();
-    let entry = entry.node(&name("n1")).unwrap();
+    let state = catalog.reader.state();
+    let entry = state.catalog.node(&name("n1")).unwrap();
     assert_eq!(entry.modify_index, Index(1));
-    let location = entry.location.as_ref().unwrap();
+    let location = &state.coordinates.of(&name("n1")).unwrap().value;
     assert_eq!(location.coordinate, located(name("n1"), 2).coordinate);
 }
 
 #[test]
 fn a_coordinate_goes_and_is_renamed_with_its_node() {
-    let mut catalog = Catalog::new();
-    let location = |catalog: &Catalog, node: &str| {
+    let mut catalog = Store::new();
+    let location = |catalog: &Store, node: &str| {
         let state = catalog.reader.state();
-        let entry = state.node(&name(node))?;
-        Some(entry.location.as_ref()?.coordinate.vector[0])
+        Some(state.coordinates.of(&name(node))?.value.coordinate.vector[0])
     };
     catalog.change([registration(
         node_with_id("n1", "10.0.0.1", 1),
@@ -202,22 +213,25 @@ fn a_coordinate_goes_and_is_renamed_with_its_node() {
     )]);
     assert_eq!(location(&catalog, "n2"), Some(3.0));
     for key in [
-        WatchKey::Locations,
-        WatchKey::NodeLocation(name("n1")),
-        WatchKey::NodeLocation(name("n2")),
+        Scope::from(Coordinates::below("")),
+        Scope::from(Coordinates::scope_of(&name("n1"))),
+        Scope::from(Coordinates::scope_of(&name("n2"))),
     ] {
         assert_eq!(catalog.index(&key), renamed);
     }
     let gone = catalog.change([deregister_node("n2")]);
-    assert_eq!(catalog.index(&WatchKey::NodeLocation(name("n2"))), gone);
+    assert_eq!(
+        catalog.index(&Scope::from(Coordinates::scope_of(&name("n2")))),
+        gone
+    );
     catalog.change([registration(node("n2", "10.0.0.1"), None, vec![])]);
     assert_eq!(location(&catalog, "n2"), None);
 }
 
 #[test]
 fn a_missing_service_has_the_extinction_index_or_that_of_the_table() {
-    let mut catalog = Catalog::new();
-    let missing = WatchKey::ServiceHealth(name("missing"));
+    let mut catalog = Store::new();
+    let missing = Scope::Catalog(Key::ServiceHealth(name("missing")));
     assert_eq!(catalog.index(&missing), Index(1));
     catalog.change([registration(node("n1", "10.0.0.1"), None, vec![])]);
     catalog.change([on("n1", Some(service("a", "web", &[], "")), vec![])]);
@@ -225,7 +239,10 @@ fn a_missing_service_has_the_extinction_index_or_that_of_the_table() {
     let gone = catalog.change([deregister_service("n1", "a")]);
     catalog.change([on("n1", Some(service("b", "db", &[], "")), vec![])]);
     assert_eq!(catalog.index(&missing), gone);
-    assert_eq!(catalog.index(&WatchKey::ServiceHealth(name("web"))), gone);
+    assert_eq!(
+        catalog.index(&Scope::Catalog(Key::ServiceHealth(name("web")))),
+        gone
+    );
 }
 
 #[test]
@@ -233,7 +250,7 @@ fn a_service_in_another_case_is_the_same_key() {
     let catalog = catalog();
     let (lower, upper) = (name("web"), name("WEB"));
     assert_eq!(
-        catalog.index(&WatchKey::ServiceHealth(lower)),
-        catalog.index(&WatchKey::ServiceHealth(upper))
+        catalog.index(&Scope::Catalog(Key::ServiceHealth(lower))),
+        catalog.index(&Scope::Catalog(Key::ServiceHealth(upper)))
     );
 }

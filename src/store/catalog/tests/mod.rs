@@ -16,18 +16,17 @@ use crate::types::{
     TaggedAddress, Weights,
 };
 
-use super::{
-    Command, Deregistration, Location, Operation, Outcome, Reader, Registration, WatchKey, Writer,
-    open_server,
-};
+use super::{Deregistration, Operation as Change, Registration, WatchKey as Key};
+use crate::store::coordinate::{Coordinates, Location};
+use crate::store::{Command, Operation, Outcome, Reader, Scope, Writer, open_server};
 
 /// A catalog whose log is written by hand.
-struct Catalog {
+struct Store {
     writer: Writer,
     reader: Reader,
 }
 
-impl Catalog {
+impl Store {
     fn new() -> Self {
         let (writer, reader) = open_server();
         Self { writer, reader }
@@ -46,12 +45,12 @@ impl Catalog {
     /// Applies operations that must not be refused.
     fn change<const N: usize>(&mut self, operations: [Operation; N]) -> Index {
         match self.apply(operations.into()) {
-            Outcome::Applied { index } => index,
+            Outcome::Applied { index, .. } => index,
             Outcome::Refused(refusal) => panic!("{refusal}"),
         }
     }
 
-    fn index(&self, key: &WatchKey) -> Index {
+    fn index(&self, key: &Scope) -> Index {
         self.reader.state().index_of(key)
     }
 }
@@ -121,22 +120,22 @@ fn check(id: &str, service: Option<&str>, status: Status) -> Check {
 }
 
 fn registration(node: Node, service: Option<Service>, checks: Vec<Check>) -> Operation {
-    Operation::Register(Box::new(Registration {
+    Operation::Catalog(Change::Register(Box::new(Registration {
         node,
         skip_node_update: false,
         service,
         checks,
-    }))
+    })))
 }
 
 /// Registers without changing the node.
 fn on(node_name: &str, service: Option<Service>, checks: Vec<Check>) -> Operation {
-    Operation::Register(Box::new(Registration {
+    Operation::Catalog(Change::Register(Box::new(Registration {
         node: node(node_name, ""),
         skip_node_update: true,
         service,
         checks,
-    }))
+    })))
 }
 
 /// `node` is this many seconds away from where everybody starts.
@@ -147,17 +146,23 @@ fn located(node: NodeName, seconds: u8) -> Location {
 }
 
 fn locate(node: &str, seconds: u8) -> Operation {
-    Operation::Locate(vec![located(name(node), seconds)])
+    Operation::Coordinate(vec![located(name(node), seconds)])
 }
 
 fn deregister_node(node: &str) -> Operation {
-    Operation::Deregister(Deregistration::Node(name(node)))
+    Operation::Catalog(Change::Deregister(Deregistration::Node(name(node))))
 }
 
 fn deregister_service(node: &str, id: &str) -> Operation {
-    Operation::Deregister(Deregistration::Service(name(node), name(id)))
+    Operation::Catalog(Change::Deregister(Deregistration::Service(
+        name(node),
+        name(id),
+    )))
 }
 
 fn deregister_check(node: &str, id: &str) -> Operation {
-    Operation::Deregister(Deregistration::Check(name(node), name(id)))
+    Operation::Catalog(Change::Deregister(Deregistration::Check(
+        name(node),
+        name(id),
+    )))
 }

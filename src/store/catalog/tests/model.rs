@@ -12,7 +12,7 @@ use proptest::prelude::*;
 use proptest::sample::select;
 
 use super::*;
-use crate::store::catalog::State;
+use crate::store::State;
 use crate::store::catalog::index::{Family, InstanceView, ServiceView, Subset};
 use crate::store::catalog::size;
 use crate::store::catalog::state::AddressOwner;
@@ -52,11 +52,11 @@ impl Model {
     fn apply(&mut self, operations: &[Operation]) -> bool {
         let before = self.clone();
         let done = operations.iter().all(|operation| match operation {
-            Operation::Register(registration) => self.register(registration),
-            Operation::Deregister(what) => self.deregister(what),
-            Operation::Locate(locations) => self.locate(locations),
-            Operation::Own(name, id) => self.owns(*id, name),
-            Operation::Doubt(name, doubted) => {
+            Operation::Catalog(Change::Register(registration)) => self.register(registration),
+            Operation::Catalog(Change::Deregister(what)) => self.deregister(what),
+            Operation::Coordinate(locations) => self.locate(locations),
+            Operation::Catalog(Change::Own(name, id)) => self.owns(*id, name),
+            Operation::Catalog(Change::Doubt(name, doubted)) => {
                 let entry = self.0.get_mut(name);
                 if let Some(entry) = entry {
                     entry.doubted = *doubted;
@@ -172,7 +172,7 @@ impl Model {
     }
 
     /// What a read of `key` shows, as text.
-    fn seen(&self, key: &WatchKey) -> Vec<String> {
+    fn seen(&self, key: &Scope) -> Vec<String> {
         let mut lines = Vec::new();
         for entry in self.0.values() {
             entry.show(key, &mut lines);
@@ -192,7 +192,7 @@ impl Model {
 }
 
 impl ModelNode {
-    fn show(&self, key: &WatchKey, lines: &mut Vec<String>) {
+    fn show(&self, key: &Scope, lines: &mut Vec<String>) {
         let mut show = |value: &dyn Debug| lines.push(format!("{} {value:?}", self.node.name));
         let of_service = |name: &ServiceName| {
             let name = name.clone();
@@ -207,27 +207,33 @@ impl ModelNode {
             format!("{check:?} {:?}", service.map(|s| (&s.name, &s.tags)))
         };
         match key {
-            WatchKey::Nodes => show(&self.node),
-            WatchKey::Services => self.services.values().for_each(|s| show(s)),
-            WatchKey::Checks => self.checks.values().for_each(|c| show(&labelled(c))),
-            WatchKey::NodeServices(name) if *name == self.node.name => {
+            Scope::Catalog(Key::Nodes) => show(&self.node),
+            Scope::Catalog(Key::Services) => self.services.values().for_each(|s| show(s)),
+            Scope::Catalog(Key::Checks) => self.checks.values().for_each(|c| show(&labelled(c))),
+            Scope::Catalog(Key::NodeServices(name)) if *name == self.node.name => {
                 show(&(&self.node, &self.services));
             }
-            WatchKey::NodeChecks(name) if *name == self.node.name => {
+            Scope::Catalog(Key::NodeChecks(name)) if *name == self.node.name => {
                 self.checks.values().for_each(|c| show(&labelled(c)));
             }
-            WatchKey::NodeLocation(name) if *name == self.node.name => {
-                self.location.iter().for_each(|l| show(l));
+            Scope::Catalog(Key::NodeServices(_)) | Scope::Catalog(Key::NodeChecks(_)) => {}
+            Scope::Names(names) => {
+                if [
+                    Coordinates::below(""),
+                    Coordinates::scope_of(&self.node.name),
+                ]
+                .contains(names)
+                {
+                    self.location.iter().for_each(|l| show(l));
+                }
             }
-            WatchKey::NodeServices(_) | WatchKey::NodeChecks(_) | WatchKey::NodeLocation(_) => {}
-            WatchKey::Locations => self.location.iter().for_each(|l| show(l)),
-            WatchKey::ServiceInstances(name) => {
+            Scope::Catalog(Key::ServiceInstances(name)) => {
                 of_service(name).for_each(|s| show(&(&self.node, s)));
             }
-            WatchKey::ServiceChecks(name) => of_service(name)
+            Scope::Catalog(Key::ServiceChecks(name)) => of_service(name)
                 .flat_map(|s| checks_of(Some(&s.id)))
                 .for_each(|c| show(&labelled(c))),
-            WatchKey::ServiceHealth(name) => of_service(name).for_each(|service| {
+            Scope::Catalog(Key::ServiceHealth(name)) => of_service(name).for_each(|service| {
                 let own: Vec<_> = checks_of(Some(&service.id)).collect();
                 let nodes: Vec<_> = checks_of(None).collect();
                 show(&(&self.node, self.doubted, service, own, nodes));
@@ -236,31 +242,45 @@ impl ModelNode {
     }
 }
 
-pub(super) fn keys() -> Vec<WatchKey> {
-    let mut keys = vec![WatchKey::Nodes, WatchKey::Services, WatchKey::Checks];
-    keys.push(WatchKey::Locations);
+pub(super) fn keys() -> Vec<Scope> {
+    let mut keys = vec![
+        Scope::Catalog(Key::Nodes),
+        Scope::Catalog(Key::Services),
+        Scope::Catalog(Key::Checks),
+    ];
+    keys.push(Scope::from(Coordinates::below("")));
     for node in NODES.map(name::<NodeName>) {
-        keys.push(WatchKey::NodeServices(node.clone()));
-        keys.push(WatchKey::NodeChecks(node.clone()));
-        keys.push(WatchKey::NodeLocation(node));
+        keys.push(Scope::Catalog(Key::NodeServices(node.clone())));
+        keys.push(Scope::Catalog(Key::NodeChecks(node.clone())));
+        keys.push(Scope::from(Coordinates::scope_of(&node)));
     }
     for service in SERVICES.map(name::<ServiceName>) {
-        keys.push(WatchKey::ServiceInstances(service.clone()));
-        keys.push(WatchKey::ServiceChecks(service.clone()));
-        keys.push(WatchKey::ServiceHealth(service));
+        keys.push(Scope::Catalog(Key::ServiceInstances(service.clone())));
+        keys.push(Scope::Catalog(Key::ServiceChecks(service.clone())));
+        keys.push(Scope::Catalog(Key::ServiceHealth(service)));
     }
     keys
 }
 
 /// Whether what the key names exists.
-fn exists(state: &State, key: &WatchKey) -> bool {
+fn exists(state: &State, key: &Scope) -> bool {
     match key {
-        WatchKey::Nodes | WatchKey::Services | WatchKey::Checks | WatchKey::Locations => true,
-        WatchKey::NodeServices(name) | WatchKey::NodeChecks(name) => state.node(name).is_some(),
-        WatchKey::ServiceInstances(name)
-        | WatchKey::ServiceChecks(name)
-        | WatchKey::ServiceHealth(name) => state.service(name).is_some(),
-        WatchKey::NodeLocation(name) => state.node(name).is_some_and(|e| e.location.is_some()),
+        Scope::Catalog(Key::Nodes)
+        | Scope::Catalog(Key::Services)
+        | Scope::Catalog(Key::Checks) => true,
+        Scope::Catalog(Key::NodeServices(name)) | Scope::Catalog(Key::NodeChecks(name)) => {
+            state.catalog.node(name).is_some()
+        }
+        Scope::Catalog(Key::ServiceInstances(name))
+        | Scope::Catalog(Key::ServiceChecks(name))
+        | Scope::Catalog(Key::ServiceHealth(name)) => state.catalog.service(name).is_some(),
+        Scope::Names(names) => {
+            names.is_prefix
+                || state
+                    .coordinates
+                    .get(str::from_utf8(&names.text).unwrap())
+                    .is_some()
+        }
     }
 }
 
@@ -310,12 +330,12 @@ fn any_operation() -> impl Strategy<Value = Operation> {
     });
     let register = (any_node(), any::<bool>(), service, checks).prop_map(
         |(node, skip_node_update, service, checks)| {
-            Operation::Register(Box::new(Registration {
+            Operation::Catalog(Change::Register(Box::new(Registration {
                 node,
                 skip_node_update,
                 service,
                 checks,
-            }))
+            })))
         },
     );
     let what = (
@@ -333,10 +353,11 @@ fn any_operation() -> impl Strategy<Value = Operation> {
     let places = prop::collection::btree_map(select(&NODES[..]).prop_map(name), 0..3_u8, 1..3);
     let locate = places.prop_map(|places| {
         let places = places.into_iter();
-        Operation::Locate(places.map(|(node, place)| located(node, place)).collect())
+        Operation::Coordinate(places.map(|(node, place)| located(node, place)).collect())
     });
     let doubt = (select(&NODES[..]), any::<bool>());
-    let doubt = doubt.prop_map(|(node, doubted)| Operation::Doubt(name(node), doubted));
+    let doubt =
+        doubt.prop_map(|(node, doubted)| Operation::Catalog(Change::Doubt(name(node), doubted)));
     prop_oneof![8 => register, 2 => deregister, 1 => locate, 1 => doubt]
 }
 
@@ -347,8 +368,8 @@ pub(super) fn any_log() -> impl Strategy<Value = Vec<Vec<Operation>>> {
 }
 
 fn check_contents(state: &State, model: &Model) {
-    assert_eq!(state.nodes().count(), model.0.len());
-    for (entry, expected) in state.nodes().zip(model.0.values()) {
+    assert_eq!(state.catalog.nodes().count(), model.0.len());
+    for (entry, expected) in state.catalog.nodes().zip(model.0.values()) {
         let text = |value: &dyn Debug| format!("{value:?}");
         assert_eq!(text(&entry.node), text(&expected.node));
         let services: Vec<_> = entry.instances().map(|i| text(&i.service)).collect();
@@ -360,7 +381,7 @@ fn check_contents(state: &State, model: &Model) {
         let of_node = entry.node_checks().map(|c| text(&c.check));
         let wanted = expected.checks.values().filter(|c| c.service_id.is_none());
         assert!(of_node.eq(wanted.map(|c| text(c))));
-        let location = entry.location.as_ref();
+        let location = state.coordinates.of(&entry.node.name).map(|row| &row.value);
         assert_eq!(location.map(|found| found.coordinate), expected.location);
         assert_eq!(entry.doubted, expected.doubted);
         for instance in entry.instances() {
@@ -371,38 +392,48 @@ fn check_contents(state: &State, model: &Model) {
             assert_eq!(own, wanted.map(Arc::as_ptr).collect::<Vec<_>>());
         }
         if let Some(id) = entry.node.id {
-            assert!(Arc::ptr_eq(state.node_by_id(id).unwrap(), entry));
+            assert!(Arc::ptr_eq(state.catalog.node_by_id(id).unwrap(), entry));
         }
     }
     assert_eq!(
-        state.ids.len(),
-        state.nodes().filter(|n| n.node.id.is_some()).count()
+        state.catalog.ids.len(),
+        state
+            .catalog
+            .nodes()
+            .filter(|n| n.node.id.is_some())
+            .count()
     );
 }
 
 /// What is counted along the way is what there is.
 fn check_tally(state: &State, model: &Model) {
-    assert_eq!(state.node_count(), model.0.len());
-    assert_eq!(state.service_count(), state.services().count());
-    assert_eq!(state.instance_count(), model.services().count() as u64);
+    assert_eq!(state.catalog.node_count(), model.0.len());
+    assert_eq!(
+        state.catalog.service_count(),
+        state.catalog.services().count()
+    );
+    assert_eq!(
+        state.catalog.instance_count(),
+        model.services().count() as u64
+    );
     let doubted = model.0.values().filter(|entry| entry.doubted);
-    assert_eq!(state.doubted_count(), doubted.count() as u64);
+    assert_eq!(state.catalog.doubted_count(), doubted.count() as u64);
     for status in [Status::Passing, Status::Warning, Status::Critical] {
         let checks = model.0.values().flat_map(|entry| entry.checks.values());
         let expected = checks.filter(|check| check.status == status).count() as u64;
-        assert_eq!(state.check_count(status), expected, "{status:?}");
+        assert_eq!(state.catalog.check_count(status), expected, "{status:?}");
     }
-    assert_eq!(state.octets(), octets(state));
+    assert_eq!(state.catalog.octets(), octets(state));
 }
 
 /// What all entries of a state take, counted one by one.
 fn octets(state: &State) -> u64 {
-    let nodes = state.nodes().map(|entry| {
+    let nodes = state.catalog.nodes().map(|entry| {
         let instances = entry.instances().map(|it| size::of_instance(&it.service));
         let checks = entry.checks().map(|it| size::of_check(&it.check));
         size::of_node(&entry.node) + instances.sum::<u64>() + checks.sum::<u64>()
     });
-    let services = state.services().map(|entry| {
+    let services = state.catalog.services().map(|entry| {
         let tags = entry.tags();
         let tags = tags.iter().map(|tag| size::of_tag(tag));
         size::of_service(&entry.name) + tags.sum::<u64>()
@@ -412,10 +443,10 @@ fn octets(state: &State) -> u64 {
 
 fn check_services(state: &State, model: &Model) {
     let names: BTreeSet<_> = model.services().map(|s| s.name.clone()).collect();
-    assert!(state.services().map(|s| s.name.clone()).eq(names));
-    for entry in state.services() {
+    assert!(state.catalog.services().map(|s| s.name.clone()).eq(names));
+    for entry in state.catalog.services() {
         let own: Vec<_> = entry.instances().map(Arc::as_ptr).collect();
-        let all = state.nodes().flat_map(|node| node.instances());
+        let all = state.catalog.nodes().flat_map(|node| node.instances());
         let expected = all.filter(|instance| instance.service.name == entry.name);
         assert_eq!(own, expected.map(Arc::as_ptr).collect::<Vec<_>>());
         assert_eq!(own.len(), entry.len());
@@ -427,20 +458,20 @@ fn check_services(state: &State, model: &Model) {
     }
 }
 
-fn check_index(catalog: &Catalog, model: &Model) {
+fn check_index(catalog: &Store, model: &Model) {
     let (state, dns) = (catalog.reader.state(), catalog.reader.dns());
     for tag in TAGS.map(str::to_ascii_lowercase) {
         let used = model.services().any(|service| service.has_tag(&tag));
         assert_eq!(dns.is_tag(tag.as_bytes()), used);
     }
-    let dotted = state.node(&name("a.n1")).is_some();
+    let dotted = state.catalog.node(&name("a.n1")).is_some();
     assert_eq!(dns.is_node_suffix(b"n1"), dotted);
     for ip in ADDRESSES
         .iter()
         .filter_map(|text| Address::from_text(text).ip())
     {
         let has = |service: &&Service| service.address.ip() == Some(ip);
-        let owner = state.owner_of(ip);
+        let owner = state.catalog.owner_of(ip);
         match model.owner_of(ip) {
             Some(node) => assert_eq!(owner, Some(AddressOwner::Node(node))),
             None => assert_eq!(owner.is_some(), model.services().any(|s| has(&s))),
@@ -451,11 +482,11 @@ fn check_index(catalog: &Catalog, model: &Model) {
     }
 }
 
-pub(super) fn check_views(catalog: &Catalog) {
+pub(super) fn check_views(catalog: &Store) {
     let (state, dns) = (catalog.reader.state(), catalog.reader.dns());
-    assert_eq!(dns.nodes.len(), state.nodes().count());
-    assert_eq!(dns.services.len(), state.services().count());
-    for entry in state.nodes() {
+    assert_eq!(dns.nodes.len(), state.catalog.nodes().count());
+    assert_eq!(dns.services.len(), state.catalog.services().count());
+    for entry in state.catalog.nodes() {
         let slot = dns.node(&entry.node.name.folded()).unwrap();
         assert!(Arc::ptr_eq(&slot, &entry.slot));
         let fresh = NodeView::new(&entry.node);
@@ -464,11 +495,11 @@ pub(super) fn check_views(catalog: &Catalog) {
             format!("{fresh:?}")
         );
     }
-    for entry in state.services() {
+    for entry in state.catalog.services() {
         let slot = dns.service(&entry.name.folded()).unwrap();
         assert!(Arc::ptr_eq(&slot, &entry.slot));
         let view = slot.load().clone().unwrap();
-        let fresh = ServiceView::build(entry, |name| state.nodes.get(name));
+        let fresh = ServiceView::build(entry, |name| state.catalog.nodes.get(name));
         assert_eq!(format!("{view:?}"), format!("{fresh:?}"));
         check_subset(&view.all);
         for (_, subset) in view.subsets() {
@@ -483,7 +514,10 @@ pub(super) fn check_views(catalog: &Catalog) {
             .iter()
             .map(|instance| &instance.node)
         {
-            assert!(Arc::ptr_eq(node, &state.node(&node.name).unwrap().view));
+            assert!(Arc::ptr_eq(
+                node,
+                &state.catalog.node(&node.name).unwrap().view
+            ));
         }
     }
 }
@@ -518,16 +552,20 @@ fn check_subset(subset: &Subset) {
 }
 
 /// Applies `operations` as one command, and checks every index against what it stands for.
-fn step(catalog: &mut Catalog, model: &mut Model, operations: Vec<Operation>) {
+fn step(catalog: &mut Store, model: &mut Model, operations: Vec<Operation>) {
     let keys = keys();
     let (old, old_model) = (catalog.reader.state(), model.clone());
     // What comes and goes within one command moves indexes without a trace.
     let single = match &*operations {
-        [Operation::Register(one)] => {
+        [Operation::Catalog(Change::Register(one))] => {
             let taken_over = !one.skip_node_update && old_model.is_taken_over(&one.node);
             (one.service.is_none() || one.checks.is_empty()) && !taken_over
         }
-        [Operation::Deregister(_) | Operation::Locate(_) | Operation::Doubt(..)] => true,
+        [
+            Operation::Catalog(Change::Deregister(_))
+            | Operation::Coordinate(_)
+            | Operation::Catalog(Change::Doubt(..)),
+        ] => true,
         _ => false,
     };
     let done = model.apply(&operations);
@@ -550,7 +588,7 @@ proptest! {
 
     #[test]
     fn every_state_is_that_of_a_naive_model(log in any_log()) {
-        let (mut catalog, mut model) = (Catalog::new(), Model::default());
+        let (mut catalog, mut model) = (Store::new(), Model::default());
         for operations in log {
             step(&mut catalog, &mut model, operations);
             let state = catalog.reader.state();
@@ -564,7 +602,7 @@ proptest! {
 
     #[test]
     fn one_log_gives_one_state_however_it_is_cut(log in any_log(), batch in 1..9_usize) {
-        let (mut whole, mut cut) = (Catalog::new(), Catalog::new());
+        let (mut whole, mut cut) = (Store::new(), Store::new());
         let commands: Vec<_> = log
             .into_iter()
             .zip(1..)
@@ -578,13 +616,13 @@ proptest! {
         }
         check_views(&whole);
         prop_assert_eq!(outcomes, others);
-        let text = |catalog: &Catalog| format!("{:?}", catalog.reader.state());
+        let text = |catalog: &Store| format!("{:?}", catalog.reader.state());
         prop_assert_eq!(text(&whole), text(&cut));
     }
 
     #[test]
     fn a_repeated_registration_moves_nothing(log in any_log(), last in any_operation()) {
-        let mut catalog = Catalog::new();
+        let mut catalog = Store::new();
         for operations in log {
             catalog.apply(operations);
         }
@@ -601,7 +639,7 @@ proptest! {
     fn big_services_are_kept_up_too(
         changes in vec((0..400_u16, 0..5_u8, select(&[Status::Passing, Status::Warning, Status::Critical][..])), 1..200),
     ) {
-        let mut catalog = Catalog::new();
+        let mut catalog = Store::new();
         let address = |number: u16| format!("10.0.{}.{}", number % 3, number / 4);
         let put = |number: u16, status| {
             let id = format!("i{number}");

@@ -7,8 +7,8 @@ use proptest::prelude::*;
 
 use super::model::{any_log, check_views, keys};
 use super::*;
-use crate::store::catalog::State;
-use crate::store::catalog::snapshot::{SnapshotError, read, read_alone, write};
+use crate::store::State;
+use crate::store::snapshot::{SnapshotError, read, read_alone, write};
 
 fn octets(state: &State) -> Vec<u8> {
     let mut octets = Vec::new();
@@ -23,12 +23,12 @@ fn restored(octets: &[u8]) -> State {
     state
 }
 
-fn text(catalog: &Catalog) -> String {
+fn text(catalog: &Store) -> String {
     format!("{:?}", catalog.reader.state())
 }
 
 /// Whether two catalogs are one in everything that can be seen.
-fn assert_same(one: &Catalog, other: &Catalog) {
+fn assert_same(one: &Store, other: &Store) {
     let (left, right) = (one.reader.state(), other.reader.state());
     for key in keys() {
         assert_eq!(left.index_of(&key), right.index_of(&key), "{key:?}");
@@ -49,7 +49,7 @@ impl Read for Drops<'_> {
     }
 }
 
-fn apply_all(catalog: &mut Catalog, log: &[Vec<Operation>]) {
+fn apply_all(catalog: &mut Store, log: &[Vec<Operation>]) {
     for operations in log {
         catalog.apply(operations.clone());
     }
@@ -66,17 +66,17 @@ proptest! {
     ) {
         let cut = cut.index(log.len() + 1);
         let behind = behind.index(cut + 1);
-        let mut whole = Catalog::new();
+        let mut whole = Store::new();
         apply_all(&mut whole, &log[..cut]);
         let written = octets(&whole.reader.state());
         // One has nothing yet, the other a part of what the snapshot has.
         for start in [0, behind] {
-            let mut other = Catalog::new();
+            let mut other = Store::new();
             apply_all(&mut other, &log[..start]);
             other.writer.install(restored(&written)).unwrap();
             assert_same(&whole, &other);
             prop_assert_eq!(&octets(&other.reader.state()), &written);
-            let mut rest = Catalog::new();
+            let mut rest = Store::new();
             apply_all(&mut rest, &log);
             apply_all(&mut other, &log[cut..]);
             assert_same(&rest, &other);
@@ -90,7 +90,7 @@ proptest! {
         length in 1..20_usize,
     ) {
         let cut = cut.index(log.len() + 1);
-        let mut whole = Catalog::new();
+        let mut whole = Store::new();
         apply_all(&mut whole, &log[..cut]);
         let kept = restored(&octets(&whole.reader.state()));
         apply_all(&mut whole, &log[cut..]);
@@ -105,9 +105,9 @@ proptest! {
             });
             recovery.apply(portion.collect()).unwrap();
             prop_assert_eq!(reader.applied(), Index::ZERO);
-            prop_assert_eq!(reader.state().node_count(), 0);
+            prop_assert_eq!(reader.catalog().node_count(), 0);
         }
-        let mut started = Catalog { writer: recovery.finish(), reader };
+        let mut started = Store { writer: recovery.finish(), reader };
         assert_same(&whole, &started);
         // It goes on like any other.
         apply_all(&mut whole, &log);
@@ -117,7 +117,7 @@ proptest! {
 
     #[test]
     fn any_state_can_follow_any_other(before in any_log(), after in any_log()) {
-        let (mut one, mut other) = (Catalog::new(), Catalog::new());
+        let (mut one, mut other) = (Store::new(), Store::new());
         apply_all(&mut one, &before);
         apply_all(&mut other, &after);
         while other.writer.applied() <= one.writer.applied() {
@@ -132,7 +132,7 @@ proptest! {
         log in any_log(),
         places in prop::collection::vec((any::<prop::sample::Index>(), 0..8_u8), 16),
     ) {
-        let mut catalog = Catalog::new();
+        let mut catalog = Store::new();
         apply_all(&mut catalog, &log);
         let mut octets = octets(&catalog.reader.state());
         for (place, bit) in places {
@@ -151,7 +151,7 @@ proptest! {
         log in any_log(),
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
     ) {
-        let mut catalog = Catalog::new();
+        let mut catalog = Store::new();
         apply_all(&mut catalog, &log);
         let mut changed = octets(&catalog.reader.state());
         for (place, octet) in changes {
@@ -161,7 +161,7 @@ proptest! {
         mend(&mut changed);
         if let Ok(state) = read(&mut &changed[..]) {
             // Whatever is let through holds together.
-            let mut other = Catalog::new();
+            let mut other = Store::new();
             if state.applied() > Index::ZERO {
                 other.writer.install(state).unwrap();
                 check_views(&other);
@@ -185,8 +185,8 @@ fn mend(octets: &mut [u8]) {
     }
 }
 
-fn web() -> Catalog {
-    let mut catalog = Catalog::new();
+fn web() -> Store {
+    let mut catalog = Store::new();
     for (host, status) in [("n1", Status::Passing), ("n2", Status::Critical)] {
         catalog.change([registration(
             node(host, "10.0.0.1"),
@@ -299,7 +299,7 @@ fn entries_longer_than_a_chunk_are_cut_and_joined() {
 #[test]
 fn the_digest_knows_spelling_and_position() {
     let digest = |spelling: &str, extra: bool| {
-        let mut catalog = Catalog::new();
+        let mut catalog = Store::new();
         catalog.change([registration(node(spelling, ""), None, Vec::new())]);
         if extra {
             catalog.change([deregister_node("other")]);
@@ -326,7 +326,7 @@ fn workers_that_hold_slots_see_what_is_installed() {
     ]);
     let new = octets(&other.reader.state());
 
-    let mut catalog = Catalog::new();
+    let mut catalog = Store::new();
     catalog.writer.install(restored(&old)).unwrap();
     let (reader, dns) = (catalog.reader.clone(), catalog.reader.dns());
     let slot = dns.service(b"web").unwrap();
@@ -338,7 +338,7 @@ fn workers_that_hold_slots_see_what_is_installed() {
     assert!(Arc::ptr_eq(&slot, &dns.service(b"web").unwrap()));
     assert!(Arc::ptr_eq(
         &slot,
-        &reader.state().service(&name("web")).unwrap().slot
+        &reader.catalog().service(&name("web")).unwrap().slot
     ));
     let seen = slot.load().clone().unwrap();
     let nodes: Vec<_> = seen
@@ -361,7 +361,7 @@ fn workers_that_hold_slots_see_what_is_installed() {
 #[test]
 fn an_unchanged_service_keeps_its_view() {
     let mut other = web();
-    let mut catalog = Catalog::new();
+    let mut catalog = Store::new();
     catalog
         .writer
         .install(restored(&octets(&other.reader.state())))
@@ -389,17 +389,17 @@ async fn those_wake_whose_index_moved_and_nobody_else() {
         Some(service("d", "db", &[], "")),
         Vec::new(),
     )]);
-    let mut catalog = Catalog::new();
+    let mut catalog = Store::new();
     catalog
         .writer
         .install(restored(&octets(&other.reader.state())))
         .unwrap();
     other.change([deregister_node("n1"), deregister_node("n2")]);
-    let watch = |key: &WatchKey| catalog.reader.watch(key);
-    let mut vanished = watch(&WatchKey::ServiceHealth(name("web")));
-    let mut missing = watch(&WatchKey::ServiceHealth(name("none")));
-    let mut node = watch(&WatchKey::NodeServices(name("n1")));
-    let mut same = watch(&WatchKey::ServiceHealth(name("db")));
+    let watch = |key: &Scope| catalog.reader.watch(key);
+    let mut vanished = watch(&Scope::Catalog(Key::ServiceHealth(name("web"))));
+    let mut missing = watch(&Scope::Catalog(Key::ServiceHealth(name("none"))));
+    let mut node = watch(&Scope::Catalog(Key::NodeServices(name("n1"))));
+    let mut same = watch(&Scope::Catalog(Key::ServiceHealth(name("db"))));
     catalog
         .writer
         .install(restored(&octets(&other.reader.state())))
@@ -418,9 +418,9 @@ async fn those_wake_whose_index_moved_and_nobody_else() {
 fn an_older_or_different_state_is_not_installed() {
     let mut catalog = web();
     let same = octets(&catalog.reader.state());
-    let mut older = Catalog::new();
+    let mut older = Store::new();
     older.change([registration(node("a", ""), None, Vec::new())]);
-    let mut different = Catalog::new();
+    let mut different = Store::new();
     different.change([registration(node("a", ""), None, Vec::new())]);
     different.change([registration(node("b", ""), None, Vec::new())]);
     let before = text(&catalog);

@@ -9,8 +9,8 @@ use proptest::prelude::*;
 use proptest::sample::select;
 
 use super::*;
-use crate::store::catalog::Refusal;
-use crate::store::catalog::stored::{StoredError, decode, decode_outcome, encode, encode_outcome};
+use crate::store;
+use crate::store::stored::{StoredError, decode, encode};
 use crate::types::{CheckDefinition, CheckId, Rest, ServiceId};
 
 /// Text as users write it, in many lengths.
@@ -174,19 +174,19 @@ fn any_operation() -> impl Strategy<Value = Operation> {
         vec(any_check(), 0..3),
     );
     let register = parts.prop_map(|(node, skip_node_update, service, checks)| {
-        Operation::Register(Box::new(Registration {
+        Operation::Catalog(Change::Register(Box::new(Registration {
             node,
             skip_node_update,
             service,
             checks,
-        }))
+        })))
     });
     prop_oneof![
         3 => register,
-        1 => any_deregistration().prop_map(Operation::Deregister),
-        1 => vec(any_location(), 0..3).prop_map(Operation::Locate),
+        1 => any_deregistration().prop_map(|what| Operation::Catalog(Change::Deregister(what))),
+        1 => vec(any_location(), 0..3).prop_map(Operation::Coordinate),
         1 => (any_name(), any::<u128>())
-            .prop_map(|(node, id)| Operation::Own(node, NodeId::from_u128(id))),
+            .prop_map(|(node, id)| Operation::Catalog(Change::Own(node, NodeId::from_u128(id)))),
     ]
 }
 
@@ -254,8 +254,7 @@ proptest! {
     #[test]
     fn no_octets_make_it_panic(octets in vec(any::<u8>(), 0..300)) {
         let _ = decode(&octets);
-        let _ = decode_outcome(&octets);
-        for kind in 1..=Operation::KIND_NEWEST {
+        for kind in 1..=store::KIND_NEWEST {
             let _ = decode(&framed(1, kind, &octets));
         }
     }
@@ -278,21 +277,6 @@ proptest! {
         }
     }
 
-    #[test]
-    fn outcomes_come_back(index in any::<u64>(), name in any_text(), owner in any_text()) {
-        let outcomes = [
-            Outcome::Applied { index: Index(index) },
-            Outcome::Refused(Refusal::MissingService { node: name.clone() }),
-            Outcome::Refused(Refusal::NodeNameTaken { name, owner }),
-        ];
-        for outcome in outcomes {
-            let octets = encode_outcome(&outcome);
-            prop_assert_eq!(decode_outcome(&octets), Ok(outcome));
-            for end in 0..octets.len() {
-                prop_assert!(decode_outcome(&octets[..end]).is_err());
-            }
-        }
-    }
 }
 
 /// Whether one flipped bit is seen to be damage.
@@ -399,4 +383,20 @@ fn errors_say_what_and_where() {
     octets[27] ^= 1;
     let error = decode(&octets).unwrap_err().to_string();
     assert!(error.ends_with("the octets are damaged"), "{error}");
+}
+
+#[test]
+fn a_command_fits_older_servers_only_if_its_newer_operations_are_optional() {
+    let doubt = Operation::Catalog(Change::Doubt(name("n1"), true));
+    let command = Command::new(0, [doubt, locate("n1", 1)]);
+    assert_eq!(command.clone().fit(6).as_ref(), Ok(&command));
+    assert_eq!(
+        command.clone().fit(3).unwrap().operations,
+        [locate("n1", 1)]
+    );
+    let error = command.fit(2).unwrap_err().to_string();
+    assert!(
+        error.contains("kind 3") && error.ends_with("up to 2"),
+        "{error}"
+    );
 }

@@ -12,7 +12,7 @@ use crate::store::catalog::edit::Broken;
 use crate::store::catalog::edit::instances::distinct;
 use crate::store::catalog::keyed::{Addressed, ByOwner, Counted, Rounds};
 use crate::store::catalog::parallel;
-use crate::store::catalog::state::{Instance, ServiceEntry, State};
+use crate::store::catalog::state::{Catalog, Instance, ServiceEntry};
 use crate::store::catalog::tally::Tally;
 use crate::types::{Service, ServiceName};
 
@@ -77,7 +77,7 @@ impl Gatherings {
     }
 
     /// Puts all services into `state`.
-    pub(super) fn finish(mut self, state: &mut State) -> Result<(), Broken> {
+    pub(super) fn finish(mut self, state: &mut Catalog) -> Result<(), Broken> {
         for gathering in &mut self.all {
             gathering.count(&mut self.tags, &mut self.tally);
             if gathering.instances.is_empty() {

@@ -13,7 +13,7 @@ use imbl::OrdSet;
 use crate::store::catalog::keyed::{ByCheckId, ById, Rounds};
 use crate::store::catalog::pace::Pace;
 use crate::store::catalog::state::{
-    CheckEntry, Instance, LocationEntry, NodeEntry, ServiceEntry, State, Tables,
+    Catalog, CheckEntry, Instance, NodeEntry, ServiceEntry, Tables,
 };
 use crate::store::catalog::tally::Tally;
 use crate::store::catalog::view::{NodeView, Standing};
@@ -30,13 +30,12 @@ pub(in crate::store::catalog) struct NodeRow {
     pub(in crate::store::catalog) modify_index: Index,
     pub(in crate::store::catalog) services_index: Index,
     pub(in crate::store::catalog) checks_index: Index,
-    pub(in crate::store::catalog) location: Option<LocationEntry>,
     pub(in crate::store::catalog) doubted: bool,
 }
 
 /// A service name, without its instances.
 #[derive(Debug)]
-pub(in crate::store::catalog) struct ServiceRow {
+pub(in crate::store) struct ServiceRow {
     pub(in crate::store::catalog) name: ServiceName,
     pub(in crate::store::catalog) instances_index: Index,
     pub(in crate::store::catalog) checks_index: Index,
@@ -61,7 +60,7 @@ pub(in crate::store::catalog) struct Host {
 
 /// A node whose checks are where they belong. It needs nothing of the state that it will be in.
 #[derive(Debug)]
-pub(in crate::store::catalog) struct Hosted {
+pub(in crate::store) struct Hosted {
     /// Without the instances.
     entry: NodeEntry,
     /// Each with its own checks.
@@ -120,7 +119,6 @@ impl Host {
             modify_index: self.row.modify_index,
             services_index: self.row.services_index,
             checks_index: self.row.checks_index,
-            location: self.row.location.map(Arc::new),
             instances: OrdSet::new(),
             standing: Standing::of(&own),
             doubted: self.row.doubted,
@@ -150,7 +148,7 @@ impl Hosted {
 /// in the order of its key.
 #[derive(Debug, Default)]
 pub(in crate::store::catalog) struct Builder {
-    state: State,
+    state: Catalog,
     services: Gatherings,
     pace: Pace,
 }
@@ -198,13 +196,8 @@ impl Builder {
     }
 
     /// The state, once all is there.
-    pub(in crate::store::catalog) fn finish(
-        mut self,
-        applied: Index,
-        tables: Tables,
-    ) -> Result<State, Broken> {
+    pub(in crate::store::catalog) fn finish(mut self, tables: Tables) -> Result<Catalog, Broken> {
         self.services.finish(&mut self.state)?;
-        self.state.applied = applied;
         self.state.tables = tables;
         Ok(self.state)
     }

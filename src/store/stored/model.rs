@@ -6,14 +6,13 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use crate::store::catalog::command::{Deregistration, Location, Operation, Registration};
 use crate::types::{
-    Address, Check, CheckDefinition, CheckId, CheckType, Coordinate, Meta, Node, NodeId, NodeName,
-    Rest, Service, ServiceId, ServiceName, Status, TaggedAddress, Weights,
+    Address, Check, CheckDefinition, CheckId, CheckType, Meta, Node, NodeId, NodeName, Rest,
+    Service, ServiceId, ServiceName, Status, TaggedAddress, Weights,
 };
 
+use super::StoredError;
 use super::octets::{Decoder, Encoder, Stored};
-use super::{StoredError, known};
 
 macro_rules! name {
     ($($type:ty, $wrong:literal;)*) => { $(
@@ -137,33 +136,6 @@ impl Stored for Weights {
         Ok(Self {
             passing: from.required()?,
             warning: from.required()?,
-        })
-    }
-}
-
-impl Stored for Coordinate {
-    fn put(&self, out: &mut Encoder) {
-        out.record(|fields| {
-            for number in &self.vector {
-                fields.required(number);
-            }
-            fields.required(&self.error);
-            fields.required(&self.adjustment);
-            fields.required(&self.height);
-        });
-    }
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-        from.record("octets after the last field of a coordinate", |fields| {
-            let mut vector = [0.0; Self::DIMENSIONS];
-            for number in &mut vector {
-                *number = fields.required()?;
-            }
-            Ok(Self {
-                vector,
-                error: fields.required()?,
-                adjustment: fields.required()?,
-                height: fields.required()?,
-            })
         })
     }
 }
@@ -300,101 +272,4 @@ impl Stored for Check {
             })
         })
     }
-}
-
-impl Stored for Location {
-    fn put(&self, out: &mut Encoder) {
-        out.record(|fields| {
-            fields.required(&self.node);
-            fields.required(&self.coordinate);
-        });
-    }
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-        from.record("octets after the last field of a location", |fields| {
-            Ok(Self {
-                node: fields.required()?,
-                coordinate: fields.required()?,
-            })
-        })
-    }
-}
-
-/// Its kind, then a record.
-impl Stored for Operation {
-    fn put(&self, out: &mut Encoder) {
-        self.kind().put(out);
-        out.record(|fields| match self {
-            Self::Register(registration) => {
-                fields.required(&registration.node);
-                fields.field(&registration.skip_node_update);
-                fields.field(&registration.service);
-                fields.field(&registration.checks);
-            }
-            Self::Deregister(Deregistration::Node(node)) => {
-                fields.required(&0_u16);
-                fields.required(node);
-            }
-            Self::Deregister(Deregistration::Service(node, id)) => {
-                fields.required(&1_u16);
-                fields.required(node);
-                fields.required(id);
-            }
-            Self::Deregister(Deregistration::Check(node, id)) => {
-                fields.required(&2_u16);
-                fields.required(node);
-                fields.required(id);
-            }
-            Self::Locate(locations) => fields.required(locations),
-            Self::Own(node, id) => {
-                fields.required(node);
-                fields.required(id);
-            }
-            Self::Doubt(node, doubted) => {
-                fields.required(node);
-                fields.required(doubted);
-            }
-        });
-    }
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-        let kind = u16::take(from)?;
-        known(
-            "kind of an operation",
-            kind.into(),
-            Self::KIND_NEWEST.into(),
-        )?;
-        from.record(
-            "octets after the last field of an operation",
-            |fields| match kind {
-                1 | 4 => registration(fields),
-                2 => deregistration(fields).map(Self::Deregister),
-                3 => fields.required().map(Self::Locate),
-                5 => Ok(Self::Own(fields.required()?, fields.required()?)),
-                6 => Ok(Self::Doubt(fields.required()?, fields.required()?)),
-                _ => Err(fields.malformed("no operation has this kind")),
-            },
-        )
-    }
-}
-
-fn registration(fields: &mut Decoder<'_>) -> Result<Operation, StoredError> {
-    Ok(Operation::Register(Box::new(Registration {
-        node: fields.required()?,
-        skip_node_update: fields.field()?,
-        service: fields.field()?,
-        checks: fields.field()?,
-    })))
-}
-
-fn deregistration(fields: &mut Decoder<'_>) -> Result<Deregistration, StoredError> {
-    let what = u16::take(fields)?;
-    let node = fields.required()?;
-    Ok(match what {
-        0 => Deregistration::Node(node),
-        1 => Deregistration::Service(node, fields.required()?),
-        2 => Deregistration::Check(node, fields.required()?),
-        number => {
-            let (what, number) = ("kind of deregistration", number.into());
-            return Err(StoredError::Newer { what, number });
-        }
-    })
 }

@@ -18,7 +18,7 @@ use super::StoredError;
 const NUMBER_OCTETS_MAX: usize = 10;
 
 /// A value with a stored form.
-pub(in crate::store::catalog) trait Stored: Sized {
+pub(in crate::store) trait Stored: Sized {
     /// Writes the value.
     fn put(&self, out: &mut Encoder);
 
@@ -31,34 +31,34 @@ pub(in crate::store::catalog) trait Stored: Sized {
 
 /// Takes values and has their octets.
 #[derive(Debug, Default)]
-pub(in crate::store::catalog) struct Encoder {
+pub(in crate::store) struct Encoder {
     octets: Vec<u8>,
 }
 
 impl Encoder {
     /// What was written.
-    pub(in crate::store::catalog) fn into_octets(self) -> Vec<u8> {
+    pub(in crate::store) fn into_octets(self) -> Vec<u8> {
         self.octets
     }
 
     /// How much was written and not drained.
-    pub(in crate::store::catalog) fn len(&self) -> usize {
+    pub(in crate::store) fn len(&self) -> usize {
         self.octets.len()
     }
 
     /// Gives away the first `count` octets.
-    pub(in crate::store::catalog) fn drain(&mut self, count: usize) -> Vec<u8> {
+    pub(in crate::store) fn drain(&mut self, count: usize) -> Vec<u8> {
         let rest = self.octets.split_off(count.min(self.octets.len()));
         std::mem::replace(&mut self.octets, rest)
     }
 
     /// Octets as they are.
-    pub(in crate::store::catalog) fn raw(&mut self, octets: &[u8]) {
+    pub(in crate::store) fn raw(&mut self, octets: &[u8]) {
         self.octets.extend_from_slice(octets);
     }
 
     /// A record, whose fields `fill` writes.
-    pub(in crate::store::catalog) fn record(&mut self, fill: impl FnOnce(&mut Record<'_>)) {
+    pub(in crate::store) fn record(&mut self, fill: impl FnOnce(&mut Record<'_>)) {
         let start = self.octets.len();
         let mut record = Record {
             out: self,
@@ -113,7 +113,7 @@ fn number_octets(mut number: u64) -> ([u8; NUMBER_OCTETS_MAX], usize) {
 
 /// A record that is being written.
 #[derive(Debug)]
-pub(in crate::store::catalog) struct Record<'a> {
+pub(in crate::store) struct Record<'a> {
     out: &'a mut Encoder,
     /// Where its last field ends that is not a default.
     end: usize,
@@ -121,13 +121,13 @@ pub(in crate::store::catalog) struct Record<'a> {
 
 impl Record<'_> {
     /// A field that has no default.
-    pub(in crate::store::catalog) fn required<T: Stored>(&mut self, value: &T) {
+    pub(in crate::store) fn required<T: Stored>(&mut self, value: &T) {
         value.put(self.out);
         self.end = self.out.len();
     }
 
     /// A field that may be left out where it has its default.
-    pub(in crate::store::catalog) fn field<T: Stored + Default + PartialEq>(&mut self, value: &T) {
+    pub(in crate::store) fn field<T: Stored + Default + PartialEq>(&mut self, value: &T) {
         value.put(self.out);
         if *value != T::default() {
             self.end = self.out.len();
@@ -137,7 +137,7 @@ impl Record<'_> {
 
 /// Gives values from octets.
 #[derive(Debug)]
-pub(in crate::store::catalog) struct Decoder<'a> {
+pub(in crate::store) struct Decoder<'a> {
     rest: &'a [u8],
     /// Where `rest` starts, for errors.
     at: usize,
@@ -145,39 +145,25 @@ pub(in crate::store::catalog) struct Decoder<'a> {
 
 impl<'a> Decoder<'a> {
     /// Reads `octets`, the first of which is number `at`.
-    pub(in crate::store::catalog) fn new(octets: &'a [u8], at: usize) -> Self {
+    pub(in crate::store) fn new(octets: &'a [u8], at: usize) -> Self {
         Self { rest: octets, at }
     }
 
     /// Whether all was read.
-    pub(in crate::store::catalog) fn is_empty(&self) -> bool {
+    pub(in crate::store) fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
 
     /// How much was not read yet.
-    pub(in crate::store::catalog) fn len(&self) -> usize {
+    pub(in crate::store) fn len(&self) -> usize {
         self.rest.len()
-    }
-
-    /// That all was read.
-    ///
-    /// # Errors
-    /// [`StoredError::Malformed`].
-    pub(in crate::store::catalog) fn end(&self, what: &'static str) -> Result<(), StoredError> {
-        if self.is_empty() {
-            return Ok(());
-        }
-        Err(self.malformed(what))
     }
 
     /// The next `count` octets.
     ///
     /// # Errors
     /// [`StoredError::Malformed`]: there are not as many.
-    pub(in crate::store::catalog) fn octets(
-        &mut self,
-        count: usize,
-    ) -> Result<&'a [u8], StoredError> {
+    pub(in crate::store) fn octets(&mut self, count: usize) -> Result<&'a [u8], StoredError> {
         let Some((taken, rest)) = self.rest.split_at_checked(count) else {
             return Err(self.malformed("it ends too early"));
         };
@@ -190,9 +176,7 @@ impl<'a> Decoder<'a> {
     ///
     /// # Errors
     /// [`StoredError::Malformed`]: there are not as many.
-    pub(in crate::store::catalog) fn array<const N: usize>(
-        &mut self,
-    ) -> Result<[u8; N], StoredError> {
+    pub(in crate::store) fn array<const N: usize>(&mut self) -> Result<[u8; N], StoredError> {
         let octets = self.octets(N)?.try_into();
         octets.map_err(|_| self.malformed("it ends too early"))
     }
@@ -201,7 +185,7 @@ impl<'a> Decoder<'a> {
     ///
     /// # Errors
     /// [`StoredError`].
-    pub(in crate::store::catalog) fn record<T>(
+    pub(in crate::store) fn record<T>(
         &mut self,
         beyond: &'static str,
         read: impl FnOnce(&mut Decoder<'a>) -> Result<T, StoredError>,
@@ -223,9 +207,7 @@ impl<'a> Decoder<'a> {
     ///
     /// # Errors
     /// [`StoredError::Malformed`]: its length is no number.
-    pub(in crate::store::catalog) fn whole_record(
-        &mut self,
-    ) -> Result<Option<Decoder<'a>>, StoredError> {
+    pub(in crate::store) fn whole_record(&mut self) -> Result<Option<Decoder<'a>>, StoredError> {
         let head = self.rest.iter().take(NUMBER_OCTETS_MAX);
         let has_length = head.len() == NUMBER_OCTETS_MAX || head.clone().any(|o| o & 0x80 == 0);
         if !has_length {
@@ -245,7 +227,7 @@ impl<'a> Decoder<'a> {
     ///
     /// # Errors
     /// [`StoredError`].
-    pub(in crate::store::catalog) fn required<T: Stored>(&mut self) -> Result<T, StoredError> {
+    pub(in crate::store) fn required<T: Stored>(&mut self) -> Result<T, StoredError> {
         T::take(self)
     }
 
@@ -253,9 +235,7 @@ impl<'a> Decoder<'a> {
     ///
     /// # Errors
     /// [`StoredError`].
-    pub(in crate::store::catalog) fn field<T: Stored + Default>(
-        &mut self,
-    ) -> Result<T, StoredError> {
+    pub(in crate::store) fn field<T: Stored + Default>(&mut self) -> Result<T, StoredError> {
         if self.is_empty() {
             return Ok(T::default());
         }
@@ -263,7 +243,7 @@ impl<'a> Decoder<'a> {
     }
 
     /// An error at this place.
-    pub(in crate::store::catalog) fn malformed(&self, what: &'static str) -> StoredError {
+    pub(in crate::store) fn malformed(&self, what: &'static str) -> StoredError {
         StoredError::Malformed { what, at: self.at }
     }
 
@@ -279,7 +259,7 @@ impl<'a> Decoder<'a> {
     ///
     /// # Errors
     /// [`StoredError::Malformed`].
-    pub(in crate::store::catalog) fn text(&mut self) -> Result<&'a str, StoredError> {
+    pub(in crate::store) fn text(&mut self) -> Result<&'a str, StoredError> {
         let length = self.length()?;
         let text = std::str::from_utf8(self.octets(length)?);
         text.map_err(|_| self.malformed("a text is not UTF-8"))

@@ -11,41 +11,14 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use dashmap::DashMap;
 use tokio::sync::Notify;
 
-use crate::types::{NodeName, ServiceName};
-
-/// What a blocking read can see, and so what wakes it. Each key has an index:
-/// [`State::index_of`](super::State::index_of).
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum WatchKey {
-    /// The nodes table: nodes added, changed, removed.
-    Nodes,
-    /// The services table: any instance added, changed, removed; not checks.
-    Services,
-    /// The checks table.
-    Checks,
-    /// One node and the services on it (`catalog/node`).
-    NodeServices(NodeName),
-    /// The checks on one node (`health/node`).
-    NodeChecks(NodeName),
-    /// The instances of one service, and their nodes' addresses (`catalog/service`); not checks.
-    ServiceInstances(ServiceName),
-    /// The checks of one service's instances (`health/checks`).
-    ServiceChecks(ServiceName),
-    /// The instances of one service with everything that decides their health: their checks, their
-    /// nodes and the nodes' checks (`health/service`).
-    ServiceHealth(ServiceName),
-    /// The coordinates of all nodes (`coordinate/nodes`).
-    Locations,
-    /// The coordinate of one node (`coordinate/node`).
-    NodeLocation(NodeName),
-}
+use super::Scope;
 
 /// Keys that somebody waits for.
 #[derive(Debug, Default)]
-pub(super) struct Watches(DashMap<WatchKey, Arc<Waiting>>);
+pub(super) struct Watches(DashMap<Scope, Arc<WaitList>>);
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct WaitList {
     watchers: AtomicUsize,
     changes: AtomicU64,
     changed: Notify,
@@ -53,7 +26,7 @@ struct Waiting {
 
 impl Watches {
     /// Registers a wait.
-    pub(super) fn watch(self: &Arc<Self>, key: &WatchKey) -> Watcher {
+    pub(super) fn watch(self: &Arc<Self>, key: &Scope) -> Watcher {
         let waiting = {
             let entry = self.0.entry(key.clone()).or_default();
             // Counted under the shard's lock, so that the entry is not removed in between.
@@ -69,7 +42,7 @@ impl Watches {
     }
 
     /// Wakes everyone who watches `key`, if it has `moved`: asked only where somebody watches.
-    pub(super) fn wake_if(&self, key: &WatchKey, moved: impl FnOnce(&WatchKey) -> bool) {
+    pub(super) fn wake_if(&self, key: &Scope, moved: impl FnOnce(&Scope) -> bool) {
         let waiting = self.0.get(key).map(|entry| Arc::clone(&entry));
         if let Some(waiting) = waiting.filter(|_| moved(key)) {
             waiting.changes.fetch_add(1, Ordering::Release);
@@ -83,7 +56,7 @@ impl Watches {
     }
 
     /// All keys that somebody watches now: for a change whose extent is not known.
-    pub(super) fn keys(&self) -> Vec<WatchKey> {
+    pub(super) fn keys(&self) -> Vec<Scope> {
         self.0.iter().map(|entry| entry.key().clone()).collect()
     }
 
@@ -97,8 +70,8 @@ impl Watches {
 #[derive(Debug)]
 pub struct Watcher {
     watches: Arc<Watches>,
-    key: WatchKey,
-    waiting: Arc<Waiting>,
+    key: Scope,
+    waiting: Arc<WaitList>,
     seen: u64,
 }
 
@@ -122,9 +95,8 @@ impl Watcher {
 impl Drop for Watcher {
     fn drop(&mut self) {
         self.waiting.watchers.fetch_sub(1, Ordering::Relaxed);
-        let unused = |_: &WatchKey, waiting: &mut Arc<Waiting>| {
-            waiting.watchers.load(Ordering::Relaxed) == 0
-        };
+        let unused =
+            |_: &Scope, waiting: &mut Arc<WaitList>| waiting.watchers.load(Ordering::Relaxed) == 0;
         self.watches.0.remove_if_mut(&self.key, unused);
     }
 }
@@ -132,15 +104,16 @@ impl Drop for Watcher {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::store::catalog::WatchKey;
 
     impl Watches {
-        fn wake(&self, key: &WatchKey) {
+        fn wake(&self, key: &Scope) {
             self.wake_if(key, |_| true);
         }
     }
 
-    fn key(service: &str) -> WatchKey {
-        WatchKey::ServiceHealth(service.parse().unwrap())
+    fn key(service: &str) -> Scope {
+        WatchKey::ServiceHealth(service.parse().unwrap()).into()
     }
 
     #[tokio::test]
@@ -155,8 +128,8 @@ mod tests {
     async fn other_keys_do_not_wake() {
         let watches = Arc::new(Watches::default());
         let mut web = watches.watch(&key("web"));
-        let mut all = watches.watch(&WatchKey::Services);
-        watches.wake(&WatchKey::Services);
+        let mut all = watches.watch(&WatchKey::Services.into());
+        watches.wake(&WatchKey::Services.into());
         tokio::select! {
             biased;
             () = web.changed() => panic!("not its key"),

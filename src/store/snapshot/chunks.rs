@@ -6,9 +6,9 @@
 
 use std::io::{self, Read};
 
-use crate::store::catalog::stored::{Decoder, Encoder, Record, StoredError};
+use crate::store::stored::{Decoder, Encoder, Record, StoredError};
 
-use super::SnapshotError;
+use super::error::SnapshotError;
 
 /// How a snapshot begins.
 const MARK: [u8; 8] = *b"herald\x1aS";
@@ -23,38 +23,15 @@ const CHECKSUM_OCTETS: usize = 4;
 /// Most octets of one chunk, without head and checksum.
 const CHUNK_OCTETS_MAX: usize = 1 << 20;
 
-/// A part of a snapshot. They come in this order; numbers are never used again.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Section {
-    /// One entry: what is known of the whole.
-    Tables,
-    /// Services, without their instances.
-    Services,
-    /// Nodes, each followed by its instances and its checks.
-    Nodes,
-    /// One entry: how much of everything there is.
-    End,
-}
+/// Number of a part of a snapshot. Sections come in ascending order; no number is used twice.
+pub(in crate::store) type Section = u16;
 
-impl Section {
-    fn number(self) -> u16 {
-        match self {
-            Self::Tables => 1,
-            Self::Services => 2,
-            Self::Nodes => 3,
-            Self::End => u16::MAX,
-        }
-    }
-
-    fn numbered(number: u16) -> Option<Self> {
-        let all = [Self::Tables, Self::Services, Self::Nodes, Self::End];
-        all.into_iter().find(|section| section.number() == number)
-    }
-}
+/// The last section: one entry that counts all others.
+pub(in crate::store) const END: Section = u16::MAX;
 
 /// Collects entries into chunks.
 #[derive(Debug)]
-pub(super) struct ChunkWriter<'a, W> {
+pub(in crate::store) struct ChunkWriter<'a, W> {
     out: &'a mut W,
     section: Section,
     pending: Encoder,
@@ -66,13 +43,13 @@ impl<'a, W: io::Write> ChunkWriter<'a, W> {
         out.write_all(&FORMAT.to_le_bytes())?;
         Ok(Self {
             out,
-            section: Section::Tables,
+            section: 0,
             pending: Encoder::default(),
         })
     }
 
     /// Adds an entry, whose fields `fill` writes.
-    pub(super) fn entry(
+    pub(in crate::store) fn entry(
         &mut self,
         section: Section,
         fill: impl FnOnce(&mut Record<'_>),
@@ -105,7 +82,7 @@ impl<'a, W: io::Write> ChunkWriter<'a, W> {
         let octets = self.pending.drain(count);
         let length = u32::try_from(octets.len()).expect("a chunk is no longer than 1 MiB");
         let mut head = Encoder::default();
-        head.raw(&self.section.number().to_le_bytes());
+        head.raw(&self.section.to_le_bytes());
         head.raw(&VERSION.to_le_bytes());
         head.raw(&length.to_le_bytes());
         let head = head.into_octets();
@@ -155,6 +132,7 @@ impl<'a, R: Read> ChunkReader<'a, R> {
         &mut self,
         pending: &mut Vec<u8>,
         section: Section,
+        is_known: impl Fn(Section) -> bool,
     ) -> Result<Section, SnapshotError> {
         self.at = self.read;
         let head: [u8; HEAD_OCTETS] = self.array()?;
@@ -176,10 +154,10 @@ impl<'a, R: Read> ChunkReader<'a, R> {
             return Err(self.failed(StoredError::Checksum { expected, found }));
         }
         // Only now: a damaged number shall not pass for a new one.
-        let next = Section::numbered(number);
-        newer("section of the snapshot", number, next.is_none())?;
+
+        newer("section of the snapshot", number, !is_known(number))?;
         newer("version of a section", version, version != VERSION)?;
-        match next.filter(|next| *next == section || *next > section && start == 0) {
+        match Some(number).filter(|next| *next == section || *next > section && start == 0) {
             Some(next) => Ok(next),
             None => Err(SnapshotError::Broken {
                 what: "a section ends within an entry, or comes too late",

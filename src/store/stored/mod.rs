@@ -1,4 +1,4 @@
-//! Commands and outcomes as octets, as the log and servers carry them.
+//! Commands as octets, as the log and servers carry them.
 //!
 //! Owns the stored form: `{format u16, kind u16, length u32, body, crc32c u32}`, little endian, and
 //! in the body the request id and then the operations, each with its own kind and length. `octets`
@@ -16,7 +16,7 @@ mod octets;
 
 use bytes::Bytes;
 
-use super::command::{Command, Operation, Outcome, Refusal};
+use super::{Command, KIND_NEWEST, Operation};
 
 pub(super) use octets::{Decoder, Encoder, Record, Stored};
 
@@ -27,7 +27,7 @@ const HEAD_OCTETS: usize = 8;
 /// Octets of the checksum behind the body.
 const CHECKSUM_OCTETS: usize = 4;
 
-/// Why octets are no command or outcome. Nothing changed; the same octets fail again.
+/// Failure to decode stored octets. Nothing changed; the same octets fail again.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StoredError {
     /// The octets are not those that were written.
@@ -62,9 +62,9 @@ pub enum StoredError {
 /// The command takes more than 4 GiB, which the bounds on requests rule out.
 pub fn encode(command: &Command) -> Bytes {
     let mut out = Encoder::default();
-    let kinds = command.operations.iter().map(Operation::kind);
+
     out.raw(&FORMAT.to_le_bytes());
-    out.raw(&kinds.max().unwrap_or_default().to_le_bytes());
+    out.raw(&command.kind().to_le_bytes());
     out.raw(&[0; 4]);
     out.raw(&command.request.to_le_bytes());
     for operation in &command.operations {
@@ -140,11 +140,7 @@ fn open(octets: &[u8]) -> Result<(u16, &[u8]), StoredError> {
     }
     // Only now: a damaged number shall not pass for a new one.
     known("format of a command", format.into(), FORMAT.into())?;
-    known(
-        "kind of a command",
-        kind.into(),
-        Operation::KIND_NEWEST.into(),
-    )?;
+    known("kind of a command", kind.into(), KIND_NEWEST.into())?;
     Ok((kind, body))
 }
 
@@ -156,52 +152,18 @@ pub(super) fn known(what: &'static str, number: u64, newest: u64) -> Result<(), 
     Ok(())
 }
 
-/// An outcome, as a server tells it to the one that forwarded the command. Without a checksum: it
-/// is never kept.
-pub fn encode_outcome(outcome: &Outcome) -> Vec<u8> {
-    let mut out = Encoder::default();
-    out.record(|fields| match outcome {
-        Outcome::Applied { index } => {
-            fields.required(&0_u16);
-            fields.required(index);
-        }
-        Outcome::Refused(Refusal::MissingService { node }) => {
-            fields.required(&1_u16);
-            fields.required(node);
-        }
-        Outcome::Refused(Refusal::NodeNameTaken { name, owner }) => {
-            fields.required(&2_u16);
-            fields.required(name);
-            fields.required(owner);
-        }
-    });
-    out.into_octets()
-}
+/// The kind, then a record.
+impl Stored for Operation {
+    fn put(&self, out: &mut Encoder) {
+        self.kind().put(out);
+        out.record(|fields| self.put_fields(fields));
+    }
 
-/// The outcome that `octets` tell.
-///
-/// # Errors
-/// [`StoredError`].
-pub fn decode_outcome(octets: &[u8]) -> Result<Outcome, StoredError> {
-    let mut from = Decoder::new(octets, 0);
-    let outcome = from.record("octets after an outcome", |fields| {
-        Ok(match u16::take(fields)? {
-            0 => Outcome::Applied {
-                index: fields.required()?,
-            },
-            1 => Outcome::Refused(Refusal::MissingService {
-                node: fields.required()?,
-            }),
-            2 => Outcome::Refused(Refusal::NodeNameTaken {
-                name: fields.required()?,
-                owner: fields.required()?,
-            }),
-            number => {
-                let (what, number) = ("kind of outcome", number.into());
-                return Err(StoredError::Newer { what, number });
-            }
+    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        let kind = u16::take(from)?;
+        known("kind of an operation", kind.into(), KIND_NEWEST.into())?;
+        from.record("octets after the last field of an operation", |fields| {
+            Self::take_fields(kind, fields)
         })
-    })?;
-    from.end("something follows the outcome")?;
-    Ok(outcome)
+    }
 }

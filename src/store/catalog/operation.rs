@@ -1,18 +1,9 @@
-//! The one set of commands through which shared state changes.
-//!
-//! Time stamps and random ids travel inside the command, so that every server that applies the
-//! same log reaches the same state.
+//! The operations of the catalog, their stored form, and the reasons to refuse one.
 
-use crate::types::{Check, CheckId, Coordinate, Index, Node, NodeId, NodeName, Service, ServiceId};
+use serde::{Deserialize, Serialize};
 
-/// Operations applied atomically: all of them, or none if one is refused.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Command {
-    /// Chosen at random by whoever made the command: names it in logs and answers.
-    pub request: u128,
-    /// What to do, in this order.
-    pub operations: Vec<Operation>,
-}
+use crate::store::stored::{Decoder, Record, Stored as _, StoredError};
+use crate::types::{Check, CheckId, Node, NodeId, NodeName, Service, ServiceId};
 
 /// One change.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,8 +12,6 @@ pub enum Operation {
     Register(Box<Registration>),
     /// Removes a node, a service or a check; what does not exist is no error.
     Deregister(Deregistration),
-    /// Says where nodes are in the network; nodes that are not stored are skipped.
-    Locate(Vec<Location>),
     /// Refuses the command if another machine that is alive has the node's name. Changes nothing:
     /// an agent puts it before its other operations, which say nothing of its machine.
     Own(NodeName, NodeId),
@@ -32,17 +21,12 @@ pub enum Operation {
 }
 
 impl Operation {
-    /// The newest kind that this release can apply; servers tell it to each other, so that none is
-    /// sent what it cannot apply.
-    pub const KIND_NEWEST: u16 = 6;
-
     /// Number of the kind. Kinds are counted up from 1, and no number is used again.
     pub fn kind(&self) -> u16 {
         match self {
             Self::Register(registration) if registration.has_rest() => Self::WITH_REST,
             Self::Register(_) => 1,
             Self::Deregister(_) => 2,
-            Self::Locate(_) => 3,
             Self::Own(..) => Self::OWN,
             Self::Doubt(..) => Self::DOUBT,
         }
@@ -67,15 +51,6 @@ impl Operation {
             registration.drop_rest();
         }
     }
-}
-
-/// Where a node is in the network.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Location {
-    /// The node.
-    pub node: NodeName,
-    /// Its coordinate, kept as it is and never computed with while applying.
-    pub coordinate: Coordinate,
 }
 
 /// Adds or replaces entries of one node.
@@ -128,21 +103,8 @@ impl Deregistration {
     }
 }
 
-/// What became of a command; the same on every server.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
-    /// State changed, or was already as asked (no index moves then). The index is the command's
-    /// position in the log.
-    Applied {
-        /// Position of the command in the log.
-        index: Index,
-    },
-    /// One operation was not possible; nothing changed.
-    Refused(Refusal),
-}
-
 /// Why a command was refused. The texts are those of the reference.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     /// A check names a service that its node does not have.
     #[error("failed inserting check: Missing service registration on node {node:?}")]
@@ -158,6 +120,78 @@ pub enum Refusal {
         /// Id of the node that has it.
         owner: String,
     },
+}
+
+/// The stored form, which is for ever: see the invariants of [`crate::store::stored`].
+impl Operation {
+    pub(in crate::store) fn put_fields(&self, fields: &mut Record<'_>) {
+        match self {
+            Self::Register(registration) => {
+                fields.required(&registration.node);
+                fields.field(&registration.skip_node_update);
+                fields.field(&registration.service);
+                fields.field(&registration.checks);
+            }
+            Self::Deregister(Deregistration::Node(node)) => {
+                fields.required(&0_u16);
+                fields.required(node);
+            }
+            Self::Deregister(Deregistration::Service(node, id)) => {
+                fields.required(&1_u16);
+                fields.required(node);
+                fields.required(id);
+            }
+            Self::Deregister(Deregistration::Check(node, id)) => {
+                fields.required(&2_u16);
+                fields.required(node);
+                fields.required(id);
+            }
+            Self::Own(node, id) => {
+                fields.required(node);
+                fields.required(id);
+            }
+            Self::Doubt(node, doubted) => {
+                fields.required(node);
+                fields.required(doubted);
+            }
+        }
+    }
+
+    pub(in crate::store) fn take_fields(
+        kind: u16,
+        fields: &mut Decoder<'_>,
+    ) -> Result<Self, StoredError> {
+        match kind {
+            1 | Self::WITH_REST => registration(fields),
+            2 => deregistration(fields).map(Self::Deregister),
+            Self::OWN => Ok(Self::Own(fields.required()?, fields.required()?)),
+            Self::DOUBT => Ok(Self::Doubt(fields.required()?, fields.required()?)),
+            _ => Err(fields.malformed("no operation has this kind")),
+        }
+    }
+}
+
+fn registration(fields: &mut Decoder<'_>) -> Result<Operation, StoredError> {
+    Ok(Operation::Register(Box::new(Registration {
+        node: fields.required()?,
+        skip_node_update: fields.field()?,
+        service: fields.field()?,
+        checks: fields.field()?,
+    })))
+}
+
+fn deregistration(fields: &mut Decoder<'_>) -> Result<Deregistration, StoredError> {
+    let what = u16::take(fields)?;
+    let node = fields.required()?;
+    Ok(match what {
+        0 => Deregistration::Node(node),
+        1 => Deregistration::Service(node, fields.required()?),
+        2 => Deregistration::Check(node, fields.required()?),
+        number => {
+            let (what, number) = ("kind of deregistration", number.into());
+            return Err(StoredError::Newer { what, number });
+        }
+    })
 }
 
 #[cfg(test)]
@@ -197,6 +231,6 @@ mod tests {
         let own = Operation::Own("n1".parse().unwrap(), NodeId::random());
         assert!(own.is_beyond(4) && !own.is_beyond(5));
         let doubt = Operation::Doubt("n1".parse().unwrap(), true);
-        assert!(doubt.is_beyond(5) && !doubt.is_beyond(Operation::KIND_NEWEST));
+        assert!(doubt.is_beyond(5) && !doubt.is_beyond(crate::store::KIND_NEWEST));
     }
 }

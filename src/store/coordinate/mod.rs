@@ -1,0 +1,114 @@
+//! The coordinates of nodes. A coordinate goes with its node, and follows it to a new name.
+
+use super::catalog::{Catalog, NodeEvent};
+use super::change::{At, Names};
+use super::stored::{Decoder, Encoder, Stored, StoredError};
+use super::table::{Row, Table};
+use crate::types::{Coordinate, NodeName};
+
+/// Kind of the operation, and number of the table. Snapshots have its rows with their nodes.
+pub(super) const KIND: u16 = 3;
+
+/// Locations by the name of their node, in lower case.
+pub type Coordinates = Table<KIND, Location>;
+
+/// Where a node is in the network.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Location {
+    /// The node.
+    pub node: NodeName,
+    /// Its coordinate, kept as it is and never computed with while applying.
+    pub coordinate: Coordinate,
+}
+
+impl Coordinates {
+    /// Finds the location of a node.
+    pub fn of(&self, node: &NodeName) -> Option<&Row<Location>> {
+        self.get(&key(node))
+    }
+
+    /// Names the location of a node, for a long poll.
+    pub fn scope_of(node: &NodeName) -> Names {
+        Self::one(&key(node))
+    }
+
+    pub(super) fn apply(&mut self, locations: Vec<Location>, catalog: &Catalog, at: &mut At<'_>) {
+        for Location { node, coordinate } in locations {
+            let is_known = self
+                .of(&node)
+                .is_some_and(|row| row.value.coordinate == coordinate);
+            // A node may go while its coordinate is on the way.
+            if let Some(entry) = catalog.node(&node)
+                && !is_known
+            {
+                self.locate(entry.node.name.clone(), coordinate, at);
+            }
+        }
+    }
+
+    pub(super) fn react(&mut self, event: &NodeEvent, at: &mut At<'_>) {
+        match event {
+            NodeEvent::Removed(node) => self.remove(&key(node), at),
+            NodeEvent::Renamed { from, to } => {
+                if let Some(row) = self.of(from) {
+                    self.locate(to.clone(), row.value.coordinate, at);
+                }
+                if from != to {
+                    self.remove(&key(from), at);
+                }
+            }
+        }
+    }
+
+    fn locate(&mut self, node: NodeName, coordinate: Coordinate, at: &mut At<'_>) {
+        self.put(&key(&node), Location { node, coordinate }, at);
+    }
+}
+
+pub(super) fn key(node: &NodeName) -> String {
+    node.as_str().to_ascii_lowercase()
+}
+
+impl Stored for Coordinate {
+    fn put(&self, out: &mut Encoder) {
+        out.record(|fields| {
+            for number in &self.vector {
+                fields.required(number);
+            }
+            fields.required(&self.error);
+            fields.required(&self.adjustment);
+            fields.required(&self.height);
+        });
+    }
+    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        from.record("octets after the last field of a coordinate", |fields| {
+            let mut vector = [0.0; Self::DIMENSIONS];
+            for number in &mut vector {
+                *number = fields.required()?;
+            }
+            Ok(Self {
+                vector,
+                error: fields.required()?,
+                adjustment: fields.required()?,
+                height: fields.required()?,
+            })
+        })
+    }
+}
+
+impl Stored for Location {
+    fn put(&self, out: &mut Encoder) {
+        out.record(|fields| {
+            fields.required(&self.node);
+            fields.required(&self.coordinate);
+        });
+    }
+    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        from.record("octets after the last field of a location", |fields| {
+            Ok(Self {
+                node: fields.required()?,
+                coordinate: fields.required()?,
+            })
+        })
+    }
+}

@@ -1,0 +1,216 @@
+//! Applies the log and publishes the state.
+//!
+//! **Invariant**: the `Writer` is not `Clone`, and moves into the part that orders the log.
+//! **Invariant**: a command changes everything that it names or, if it is refused, nothing.
+//! **Invariant**: a batch is published in this order: projection, state, wake-ups, outcomes. A caller
+//! that has seen an outcome or an index finds at least that state in DNS and HTTP.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+
+use super::change::{Broken, Stop};
+use super::command::{Command, Outcome};
+use super::reader::{Publication, Reader};
+use super::{Changes, Projection, Scope, State};
+use crate::types::Index;
+
+/// A broken invariant while applying: a bug or a damaged log, never a user's mistake. Nothing of
+/// the batch was published; the caller stops writing and says why, DNS goes on from memory.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("catalog is corrupt at index {index}: {what}")]
+pub struct Corrupt {
+    /// Position in the log.
+    pub index: Index,
+    /// The broken invariant.
+    pub what: String,
+}
+
+/// The one writer of the state.
+#[derive(Debug)]
+pub struct Writer {
+    state: State,
+    /// The state that readers see: `state` before the batch in hand.
+    published: Arc<State>,
+    pub(super) shared: Arc<Publication>,
+}
+
+/// Opens an empty state.
+pub(super) fn open(projection: Projection) -> (Writer, Reader) {
+    let shared = Arc::new(Publication {
+        projection,
+        state: ArcSwap::default(),
+        watches: Arc::default(),
+    });
+    let writer = Writer {
+        state: State::default(),
+        published: shared.state.load_full(),
+        shared: Arc::clone(&shared),
+    };
+    (writer, Reader { shared })
+}
+
+impl Writer {
+    /// Gives the position in the log up to which everything is applied.
+    pub fn applied(&self) -> Index {
+        self.state.applied
+    }
+
+    /// Gives the published state.
+    pub fn state(&self) -> Arc<State> {
+        Arc::clone(&self.published)
+    }
+
+    /// Applies committed commands in log order and publishes once.
+    ///
+    /// # Errors
+    /// [`Corrupt`]: nothing of the batch is published.
+    pub fn apply(&mut self, batch: Vec<(Index, Command)>) -> Result<Vec<Outcome>, Corrupt> {
+        let mut changes = Changes::default();
+        let outcomes = batch
+            .into_iter()
+            .map(|(index, command)| self.apply_one(index, command, &mut changes));
+        let outcomes: Result<Vec<_>, _> = outcomes.collect();
+        let outcomes = outcomes.inspect_err(|_| self.roll_back())?;
+        let before = self.publish(&changes)?;
+        // A watcher that registers after this look loads the state that was just published.
+        if !self.shared.watches.is_empty() {
+            self.wake(&before, changes.into_scopes().collect::<HashSet<_>>());
+        }
+        Ok(outcomes)
+    }
+
+    /// Replaces the state by that of a snapshot, and wakes all reads that can see a difference.
+    ///
+    /// # Errors
+    /// [`Corrupt`]: `state` is older than what is applied, or differs at the same index; nothing changed.
+    pub fn install(&mut self, mut state: State) -> Result<(), Corrupt> {
+        let (index, here) = (state.applied, self.state.applied);
+        if index < here {
+            let what = Broken("a snapshot that is older than what is applied");
+            return Err(corrupt(index, what));
+        }
+        if index == here {
+            let what = Broken("a snapshot that differs from what the log gave");
+            let is_equal = state.digest() == self.state.digest();
+            return is_equal.then_some(()).ok_or_else(|| corrupt(index, what));
+        }
+        let changes = state.succeed(&self.published);
+        self.state = state;
+        let before = self.publish(&changes)?;
+        self.wake(&before, self.shared.watches.keys());
+        Ok(())
+    }
+
+    /// Begins a start with the state of a snapshot, or with an empty one.
+    ///
+    /// # Errors
+    /// [`Corrupt`]: readers have seen another state already.
+    pub fn recover(mut self, state: State) -> Result<Recovery, Corrupt> {
+        if self.published.applied != Index::ZERO {
+            let what = Broken("what was kept comes after something was published");
+            return Err(corrupt(state.applied, what));
+        }
+        self.state = state;
+        Ok(Recovery { writer: self })
+    }
+
+    fn apply_one(
+        &mut self,
+        index: Index,
+        command: Command,
+        changes: &mut Changes,
+    ) -> Result<Outcome, Corrupt> {
+        if index <= self.state.applied {
+            let what = Broken("an entry that is not after the last one");
+            return Err(corrupt(index, what));
+        }
+        self.state.applied = index;
+        // One operation refuses before it changes anything; several need a way back.
+        let changing = command.operations.iter().skip_while(|it| it.is_guard());
+        let before = (changing.count() > 1).then(|| self.state.clone());
+        let mut replies = Vec::new();
+        for operation in command.operations {
+            match self.state.apply(operation, &self.published, changes) {
+                Ok(reply) => replies.extend(reply),
+                Err(Stop::Broken(broken)) => return Err(corrupt(index, broken)),
+                Err(Stop::Refused(refusal)) => {
+                    if let Some(before) = before {
+                        self.state = before;
+                    }
+                    return Ok(Outcome::Refused(refusal));
+                }
+            }
+        }
+        Ok(Outcome::Applied { index, replies })
+    }
+
+    /// Publishes the projection and then the state; returns the state before.
+    fn publish(&mut self, changes: &Changes) -> Result<Arc<State>, Corrupt> {
+        let projection = &self.shared.projection;
+        if let Err(broken) = self.state.project(&self.published, changes, projection) {
+            let error = corrupt(self.state.applied, broken);
+            self.roll_back();
+            return Err(error);
+        }
+        Ok(self.publish_state())
+    }
+
+    fn publish_state(&mut self) -> Arc<State> {
+        self.published = Arc::new(self.state.clone());
+        self.shared.state.swap(Arc::clone(&self.published))
+    }
+
+    fn roll_back(&mut self) {
+        self.state = State::clone(&self.published);
+    }
+
+    fn wake(&self, before: &State, scopes: impl IntoIterator<Item = Scope>) {
+        let moved = |scope: &Scope| before.index_of(scope) != self.published.index_of(scope);
+        for scope in scopes {
+            self.shared.watches.wake_if(&scope, moved);
+        }
+    }
+}
+
+/// A state that is being restored at a start. Readers see an empty one until [`Recovery::finish`], so
+/// entries change in place and the projection is made only once.
+#[derive(Debug)]
+pub struct Recovery {
+    writer: Writer,
+}
+
+impl Recovery {
+    /// Gives the position in the log up to which everything is applied.
+    pub fn applied(&self) -> Index {
+        self.writer.applied()
+    }
+
+    /// Applies commands that were committed before the start, in log order.
+    ///
+    /// # Errors
+    /// [`Corrupt`]: this state is of no use.
+    pub fn apply(&mut self, batch: Vec<(Index, Command)>) -> Result<(), Corrupt> {
+        let mut changes = Changes::default();
+        for (index, command) in batch {
+            self.writer.apply_one(index, command, &mut changes)?;
+        }
+        Ok(())
+    }
+
+    /// Publishes the state.
+    pub fn finish(self) -> Writer {
+        let mut writer = self.writer;
+        writer.state.project_whole(&writer.shared.projection);
+        writer.publish_state();
+        writer
+    }
+}
+
+fn corrupt(index: Index, Broken(what): Broken) -> Corrupt {
+    Corrupt {
+        index,
+        what: what.to_owned(),
+    }
+}
