@@ -36,6 +36,7 @@ mod python;
 mod real_dns_clients;
 mod recorded;
 mod replays;
+mod rights;
 mod simulation;
 mod support;
 mod telemetry;

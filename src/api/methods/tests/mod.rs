@@ -4,5 +4,6 @@ mod later;
 mod random;
 mod recordings;
 mod replay;
+mod rights;
 mod tree;
 mod waits;
