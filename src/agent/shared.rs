@@ -101,13 +101,7 @@ pub(super) async fn open(
     let node = config.identity.node.clone();
     api.report_location(node, membership.lan.clone(), &layers.middle);
     let (reconciled, lan) = (config.leader.clone(), membership.lan.clone());
-    leader::start(
-        reconciled,
-        lan,
-        reader.clone(),
-        raft.clone(),
-        &layers.middle,
-    );
+    leader::start(reconciled, lan, reader.clone(), &raft, &layers.middle);
     servers::start(config, &membership.lan, &raft, &layers.middle).await;
     let datacenter = config.identity.datacenter.clone();
     servers::follow_kinds(datacenter, &membership.lan, &api, &layers.middle);

@@ -109,7 +109,7 @@ fn leader(node: &herald::types::Node, reader: &Reader, proposer: raft::Raft, tas
         datacenter: "dc1".parse().unwrap(),
         interval: Duration::from_secs(60),
     };
-    leader::start(config, members(node), reader.clone(), proposer, tasks);
+    leader::start(config, members(node), reader.clone(), &proposer, tasks);
 }
 
 impl Node {

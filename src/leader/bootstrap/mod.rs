@@ -17,7 +17,8 @@ use crate::gossip::tags;
 use crate::raft::{Peer, Raft, ServerId, Status};
 use crate::types::{Member, MemberStatus};
 
-use super::{Members, OwnServer, changed};
+use super::members::changed;
+use super::{Members, OwnServer};
 
 /// Time between two looks while nothing changes: others are asked again.
 const LOOK: Duration = Duration::from_secs(1);

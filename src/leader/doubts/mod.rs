@@ -18,7 +18,8 @@ use rand::RngExt;
 use tokio::sync::broadcast::{self, error::RecvError};
 
 use self::damping::Damping;
-use super::{Config, Members, OPERATIONS_MAX, newest_kind};
+use super::duty::{Duty, OPERATIONS_MAX};
+use super::{Config, Members, newest_kind};
 use crate::clock;
 use crate::gossip::pool::Pool;
 use crate::gossip::swim::{Verdict, WitnessInput};
@@ -77,7 +78,7 @@ pub fn start_doubts(
         raft,
     };
     tasks.spawn(doubter.clone().write_verdicts(verdicts));
-    tasks.spawn(doubter.review_while_leading());
+    doubter.clone().start(&doubter.raft, tasks);
 }
 
 /// Tells the pool, after `delay`, about the members at each address whose connection has closed.
@@ -104,6 +105,22 @@ struct Doubter<P> {
     raft: Raft,
 }
 
+impl<P: Witness> Duty for Doubter<P> {
+    async fn lead(&mut self) {
+        let mut damping = Damping::default();
+        loop {
+            if self.reader.catalog().doubted_count() > 0 || damping.has_doubts() {
+                self.review(&mut damping).await;
+            }
+            tokio::time::sleep(REVIEW).await;
+        }
+    }
+
+    async fn step_down(&mut self) {
+        self.pool.witness(WitnessInput::Await(Vec::new())).await;
+    }
+}
+
 impl<P: Witness> Doubter<P> {
     async fn write_verdicts(self, mut verdicts: broadcast::Receiver<Verdict>) {
         while let Some(batch) = next_batch(&mut verdicts).await {
@@ -112,20 +129,6 @@ impl<P: Witness> Doubter<P> {
                 // Verdicts that gathered while this server had no leader are out of date.
                 verdicts = verdicts.resubscribe();
             }
-        }
-    }
-
-    async fn review_while_leading(self) {
-        let mut status = self.raft.status_changed();
-        while status.wait_for(|status| status.leads()).await.is_ok() {
-            let mut damping = Damping::default();
-            while self.raft.status().leads() {
-                if self.reader.catalog().doubted_count() > 0 || damping.has_doubts() {
-                    self.review(&mut damping).await;
-                }
-                tokio::time::sleep(REVIEW).await;
-            }
-            self.pool.witness(WitnessInput::Await(Vec::new())).await;
         }
     }
 

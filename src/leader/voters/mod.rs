@@ -20,7 +20,9 @@ use crate::raft::{Change, Raft, Status};
 
 use self::plan::plan;
 use self::records::{Called, History};
-use super::{Members, OwnServer, changed, lost};
+use super::duty::Duty;
+use super::members::changed;
+use super::{Members, OwnServer};
 
 /// Time between two looks while time alone may bring a decision.
 const LOOK_SOON: Duration = Duration::from_millis(500);
@@ -37,14 +39,16 @@ const REFUSALS_MAX: usize = 10;
 /// Time after which a refusal that still holds is logged again.
 const REMIND: Duration = Duration::from_secs(600);
 
-/// Works while this server leads.
-pub(super) async fn run(own: OwnServer, members: impl Members, raft: Raft) {
-    let mut status = raft.status_changed();
-    while status.wait_for(|status| status.leads()).await.is_ok() {
-        tokio::select! {
-            () = lead(&own, &members, &raft) => {}
-            () = lost(status.clone()) => {}
-        }
+/// The duty that adds, promotes and removes servers.
+pub(super) struct Voters<M> {
+    pub(super) own: OwnServer,
+    pub(super) members: M,
+    pub(super) raft: Raft,
+}
+
+impl<M: Members> Duty for Voters<M> {
+    async fn lead(&mut self) {
+        lead(&self.own, &self.members, &self.raft).await;
     }
 }
 

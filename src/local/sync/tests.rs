@@ -50,7 +50,7 @@ async fn start(interval: Duration, before: Vec<Operation>) -> Agent {
         datacenter: "dc1".parse().unwrap(),
         interval: SOON,
     };
-    leader::start(member, members(&node), reader.clone(), proposer, &tasks);
+    leader::start(member, members(&node), reader.clone(), &proposer, &tasks);
     let config = Config {
         node: node.clone(),
         server: true,

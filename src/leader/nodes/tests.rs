@@ -1,11 +1,18 @@
 use std::sync::Mutex;
 
+use tokio::sync::watch;
+
 use super::*;
 use crate::gossip::tags::Agent;
+use crate::leader::entry;
+use crate::leader::start;
 use crate::metrics::Metrics;
 use crate::raft;
 use crate::store;
 use crate::store::catalog;
+use crate::task::Tasks;
+use crate::types::Member;
+use crate::types::Node;
 use crate::types::{Address, MemberStatus, Meta, NodeId, Status};
 
 /// Longer than any test: what waits for it does not happen.
@@ -81,7 +88,7 @@ async fn running(interval: Duration, pool: &Told) -> Running {
     let (writer, reader) = store::open_server();
     let proposer = raft::alone(writer, &Metrics::new(), &tasks).await;
     let (members, config) = (pool.clone(), config(interval));
-    start(config, members, reader.clone(), proposer.clone(), &tasks);
+    start(config, members, reader.clone(), &proposer, &tasks);
     Running {
         reader,
         raft: proposer,
@@ -296,7 +303,7 @@ async fn unknown_nodes_go_only_once_the_pool_had_time_to_know_them() {
     };
     reconciler.round(false).await.unwrap();
     assert!(running.node("c1").is_some());
-    start(config, members, reader, proposer, &running.tasks);
+    start(config, members, reader, &proposer, &running.tasks);
     running
         .eventually(|running| running.node("c1").is_none())
         .await;

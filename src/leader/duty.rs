@@ -1,0 +1,40 @@
+//! Runs work for as long as this server leads.
+
+use crate::raft::Raft;
+use crate::task::Tasks;
+
+/// Operations in one command of a duty: bounds its size in the log.
+pub(super) const OPERATIONS_MAX: usize = 128;
+
+/// Work that only the leader does.
+pub(super) trait Duty: Sized + Send + 'static {
+    /// Works during one leadership. The future is dropped when that ends.
+    fn lead(&mut self) -> impl Future<Output = ()> + Send;
+
+    /// Cleans up after a leadership.
+    fn step_down(&mut self) -> impl Future<Output = ()> + Send {
+        async {}
+    }
+
+    /// Does the duty each time that this server leads.
+    fn start(mut self, raft: &Raft, tasks: &Tasks) {
+        let mut status = raft.status_changed();
+        tasks.spawn(async move {
+            while status.wait_for(|status| status.leads()).await.is_ok() {
+                let work = async {
+                    self.lead().await;
+                    // A duty that is done waits for the next leadership.
+                    std::future::pending().await
+                };
+                let raft_runs = tokio::select! {
+                    never = work => never,
+                    lost = status.wait_for(|status| !status.leads()) => lost.is_ok(),
+                };
+                if !raft_runs {
+                    return;
+                }
+                self.step_down().await;
+            }
+        });
+    }
+}

@@ -1,0 +1,71 @@
+//! The members of the LAN pool, as the duties read them.
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+use crate::gossip::pool::Pool;
+use crate::gossip::tags;
+use crate::store;
+use crate::types::{Datacenter, Member, MemberStatus};
+
+/// Where members are read.
+pub trait Members: Send + Sync + 'static {
+    /// All members, as last published.
+    fn members(&self) -> Arc<[Member]>;
+
+    /// Changes whenever they do.
+    fn members_changed(&self) -> watch::Receiver<u64>;
+
+    /// Whether an agent of this name, which is no member now, was one.
+    fn was_member(&self, _name: &str) -> bool {
+        false
+    }
+
+    /// Whether none of them has been heard for so long that this agent is cut off, if any is there.
+    fn is_silent(&self) -> bool {
+        false
+    }
+}
+
+impl Members for Pool {
+    fn members(&self) -> Arc<[Member]> {
+        Self::members(self)
+    }
+    fn members_changed(&self) -> watch::Receiver<u64> {
+        Self::members_changed(self)
+    }
+    fn was_member(&self, name: &str) -> bool {
+        Self::was_member(self, name)
+    }
+    fn is_silent(&self) -> bool {
+        Self::is_silent(self)
+    }
+}
+
+/// Members that never change: those of an agent without a pool.
+impl Members for Arc<[Member]> {
+    fn members(&self) -> Self {
+        Self::clone(self)
+    }
+    fn members_changed(&self) -> watch::Receiver<u64> {
+        watch::channel(0).1
+    }
+}
+
+/// The newest kind of operation that every server of a datacenter can apply. One that has failed may
+/// come back.
+pub fn newest_kind(datacenter: &Datacenter, members: &[Member]) -> u16 {
+    let servers = members.iter().filter_map(tags::Server::of);
+    let servers = servers
+        .filter(|server| server.datacenter == *datacenter && server.status != MemberStatus::Left);
+    let kinds = servers.filter_map(|server| server.commands);
+    kinds.min().unwrap_or(store::KIND_NEWEST)
+}
+
+/// Waits for a change; for ever once there can be none.
+pub(super) async fn changed<T>(changes: &mut watch::Receiver<T>) {
+    if changes.changed().await.is_err() {
+        std::future::pending::<()>().await;
+    }
+}
