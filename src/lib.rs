@@ -27,4 +27,5 @@ pub mod raft;
 pub mod rpc;
 pub mod store;
 pub mod task;
+pub mod tls;
 pub mod types;

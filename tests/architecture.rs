@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// What each module may name besides itself and [`OPEN`]; each only modules above its own line.
-const ALLOWED: [(&str, &[&str]); 27] = [
+const ALLOWED: [(&str, &[&str]); 28] = [
     ("types", &[]),
     ("clock", &[]),
     ("clients", &[]),
@@ -16,6 +16,7 @@ const ALLOWED: [(&str, &[&str]); 27] = [
     ("control", &[]),
     ("activation", &[]),
     ("msgpack", &[]),
+    ("tls", &[]),
     ("client", &[]),
     ("store", &[]),
     ("filter", &["store"]),
@@ -51,7 +52,7 @@ const ALLOWED: [(&str, &[&str]); 27] = [
 ];
 
 /// Vocabulary and helpers that every module may use.
-const OPEN: [&str; 10] = [
+const OPEN: [&str; 11] = [
     "types",
     "clock",
     "clients",
@@ -61,6 +62,7 @@ const OPEN: [&str; 10] = [
     "control",
     "activation",
     "msgpack",
+    "tls",
     "client",
 ];
 
@@ -84,11 +86,11 @@ const HOMES: [(&str, &[&str]); 23] = [
         &["activation", "health", "dns", "config", "agent", "raft"],
     ),
     ("regex", &["cli", "config", "filter", "gossip"]),
-    ("ring", &["client", "raft", "rpc"]),
-    ("rustls", &["client", "health", "rpc"]),
-    ("rustls_native_certs", &["client", "health"]),
+    ("ring", &["raft", "tls"]),
+    ("rustls", &["health", "tls"]),
+    ("rustls_native_certs", &["tls"]),
     ("socket2", &["dns", "gossip", "http", "rpc"]),
-    ("tokio_rustls", &["client", "health", "rpc"]),
+    ("tokio_rustls", &["health", "rpc", "tls"]),
     ("tracing_subscriber", &["agent"]),
     ("url", &["health"]),
     ("weezl", &["gossip"]),

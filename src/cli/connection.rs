@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail};
 
 use super::flags;
 use crate::client::http::{HttpAddress, HttpClient, encode};
-use crate::client::tls::{TlsClient, TlsSettings};
+use crate::tls::{TlsClient, TlsSettings};
 
 /// Longest time for one request.
 const LIMIT: Duration = Duration::from_secs(60);

@@ -19,7 +19,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 
 pub use super::address::{HttpAddress, HttpAddressError};
-use super::tls::TlsClient;
+use crate::tls::TlsClient;
 
 /// Longest body of an answer, in octets.
 const BODY_OCTETS_MAX: usize = 256 * 1024 * 1024;

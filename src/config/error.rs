@@ -50,7 +50,7 @@ pub enum ConfigError {
     Zones(#[from] crate::dns::ZonesError),
     /// Certificates or keys cannot be used.
     #[error("config: {0}")]
-    Tls(#[from] crate::rpc::TlsError),
+    Tls(#[from] crate::tls::TlsError),
     /// `data_dir` is missing outside development mode.
     #[error("data_dir cannot be empty")]
     NoDataDir,

@@ -38,7 +38,8 @@ use std::time::Duration;
 
 use crate::activation::Sockets;
 use crate::log::FileConfig;
-use crate::rpc::{Config as RpcConfig, TlsConfig};
+use crate::rpc::Config as RpcConfig;
+use crate::tls::TlsConfig;
 use crate::types::{Datacenter, Meta, Network, NodeId, NodeName};
 use crate::{api, dns, http, leader, local, metrics};
 

@@ -9,7 +9,7 @@ use super::raw::{Bounded, Entries, Raw};
 use super::tree::Node;
 use crate::leader::Autopilot;
 use crate::raft::{Bounds, Compaction, Config, Peer};
-use crate::rpc::Tls;
+use crate::tls::Tls;
 
 /// Directory of the log below `data_dir`.
 const DIRECTORY: &str = "raft";

@@ -7,7 +7,8 @@ use super::Identity;
 use super::error::Problem;
 use super::raw::{Bounded, Port, Raw};
 use super::tree::Node;
-use crate::rpc::{Config, PoolConfig, Tls, TlsConfig};
+use crate::rpc::{Config, PoolConfig};
+use crate::tls::{Tls, TlsConfig};
 
 /// Connections in all: as many agents as a large datacenter has, each with one.
 const CONNECTIONS_MAX: usize = 16_384;

@@ -12,7 +12,7 @@ use super::check::non_empty;
 use super::error::{ConfigError, Problem};
 use super::raw::Raw;
 use super::tree::Node;
-use crate::rpc::{Tls, TlsConfig, TlsError};
+use crate::tls::{Tls, TlsConfig, TlsError};
 
 /// The keys of `tls`.
 #[derive(Debug, Default, Deserialize)]

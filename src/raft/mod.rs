@@ -32,9 +32,10 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use crate::metrics::Metrics;
-use crate::rpc::{ConnectionHandler, Tls};
+use crate::rpc::ConnectionHandler;
 use crate::store::{Command, Outcome, Writer};
 use crate::task::Tasks;
+use crate::tls::Tls;
 use crate::types::{Consistency, Index, NodeId, RequestContext};
 
 #[doc(hidden)]

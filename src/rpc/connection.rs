@@ -17,9 +17,10 @@ use super::counts::{Counts, Refusal};
 use super::listener::{ConnectionHandler, Octets};
 use super::serve::{Calls, Carrier, Source};
 use super::shares::{Held, Share, Shares};
-use super::{Tls, octet, snapshot, yamux};
+use super::{octet, snapshot, yamux};
 use crate::clock;
 use crate::task::Tasks;
+use crate::tls::Tls;
 
 /// What serves connections; one for all of them.
 pub(super) struct Server {

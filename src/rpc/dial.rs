@@ -8,7 +8,8 @@ use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpSocket, TcpStream};
 
-use super::{Octets, Tls, octet};
+use super::{Octets, octet};
+use crate::tls::Tls;
 
 /// Silence after which the system asks whether a server is still there, and how often.
 const KEEP_ALIVE: Duration = Duration::from_secs(30);

@@ -20,7 +20,6 @@ mod shares;
 mod snapshot;
 #[cfg(test)]
 mod test_server;
-mod tls;
 pub mod yamux;
 
 use std::future::Future;
@@ -32,7 +31,6 @@ pub use self::listener::{Config, ConnectionHandler, Handlers, Listener, Octets, 
 pub use self::pool::{CallError, Pool, PoolConfig};
 pub use self::rotation::{Caller, CallerError, Rotation};
 pub(crate) use self::shares::{Held, Share, Shares};
-pub use self::tls::{Tls, TlsConfig, TlsError};
 
 /// What the first octet of a connection asks for.
 pub mod octet {

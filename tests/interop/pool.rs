@@ -7,8 +7,9 @@ use std::time::Duration;
 use herald::clock;
 use herald::metrics::Metrics;
 use herald::msgpack::{Reader, Writer};
-use herald::rpc::{CallError, Pool, PoolConfig, Tls, TlsConfig};
+use herald::rpc::{CallError, Pool, PoolConfig};
 use herald::task::Tasks;
+use herald::tls::{Tls, TlsConfig};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 

@@ -8,8 +8,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::client::AcceptAny;
-use crate::client::tls::refusal;
+use crate::tls::{Trust, in_plain_words, system_authorities};
 
 /// Whom certificates must lead to.
 #[derive(Clone, Debug)]
@@ -84,7 +83,7 @@ impl Tls {
         let stream = connector
             .connect(name, stream)
             .await
-            .map_err(|error| format!("tls: {}", refusal(&error)))?;
+            .map_err(|error| format!("tls: {}", in_plain_words(&error)))?;
         let agreed = stream.get_ref().1.alpn_protocol();
         if security.protocol == Protocol::Http2 && agreed != Some(b"h2") {
             return Err("tls: the server does not speak HTTP/2".to_owned());
@@ -112,20 +111,14 @@ impl Tls {
     }
 
     fn build(&self, security: Security<'_>) -> Result<ClientConfig, String> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
-            .with_safe_default_protocol_versions()
-            .map_err(|error| format!("tls: {error}"))?;
-        let mut config = if security.skip_verify {
-            let accepting = Arc::new(AcceptAny(provider));
-            let builder = builder.dangerous();
-            builder
-                .with_custom_certificate_verifier(accepting)
-                .with_no_client_auth()
+        let trust = if security.skip_verify {
+            Trust::AnyCertificate
         } else {
-            let roots = self.trusted()?;
-            builder.with_root_certificates(roots).with_no_client_auth()
+            Trust::Named(Arc::new(self.trusted()?))
         };
+        let mut config = trust
+            .client(None)
+            .map_err(|error| format!("tls: {error}"))?;
         config.alpn_protocols = match security.protocol {
             Protocol::Any => Vec::new(),
             Protocol::Http1 => vec![b"http/1.1".to_vec()],
@@ -137,12 +130,13 @@ impl Tls {
     }
 
     fn trusted(&self) -> Result<RootCertStore, String> {
-        let certificates = match &self.roots {
-            Roots::Given(certificates) => certificates.clone(),
-            Roots::System => rustls_native_certs::load_native_certs().certs,
-        };
         let mut store = RootCertStore::empty();
-        store.add_parsable_certificates(certificates);
+        match &self.roots {
+            Roots::Given(certificates) => {
+                store.add_parsable_certificates(certificates.clone());
+            }
+            Roots::System => store = system_authorities().unwrap_or(store),
+        }
         if store.is_empty() {
             return Err("tls: the system names no authority to trust".to_owned());
         }

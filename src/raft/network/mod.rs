@@ -42,8 +42,9 @@ use super::Peers;
 use super::peer::Answers;
 use super::types::{Peer, ServerId, Types};
 use crate::metrics::Metrics;
-use crate::rpc::{ConnectionHandler, Tls};
+use crate::rpc::ConnectionHandler;
 use crate::task::Tasks;
+use crate::tls::Tls;
 
 use self::ask::Ask;
 

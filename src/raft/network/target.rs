@@ -20,8 +20,9 @@ use super::link::{Link, Reading, Writing};
 use super::message::{self, First, Hello, Purpose, VERSION, Welcome};
 use crate::raft::Peers;
 use crate::raft::types::{Identity, ServerId, Standing};
-use crate::rpc::{Tls, dial, octet};
+use crate::rpc::{dial, octet};
 use crate::task::Tasks;
+use crate::tls::Tls;
 
 /// Longest wait for a connection and TLS. A lost first packet is repeated once within.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);

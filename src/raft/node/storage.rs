@@ -9,8 +9,8 @@ use crate::raft::StartError;
 use crate::raft::log_store::{Claim, LogStore, remedy};
 use crate::raft::snapshots::{Kept, Loaded};
 use crate::raft::types::ServerId;
-use crate::rpc::Tls;
 use crate::task::Tasks;
+use crate::tls::Tls;
 
 use super::Config;
 use super::recall::Recall;

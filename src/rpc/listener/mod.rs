@@ -20,12 +20,13 @@ use super::connection::Server;
 use super::counts::{Counts, Refusal};
 use super::serve::Calls;
 use super::shares::Shares;
-use super::{Pending, Service, Tls, serve, yamux};
+use super::{Pending, Service, serve, yamux};
 use crate::clients::{Clients, Full, Place};
 use crate::clock;
 use crate::log::OncePerMinute;
 use crate::metrics::Metrics;
 use crate::task::Tasks;
+use crate::tls::Tls;
 
 /// Connections that may wait to be accepted.
 const BACKLOG: i32 = 1_024;

@@ -31,11 +31,12 @@ use self::places::Places;
 use self::session::{Session, UnderWay};
 use super::codec::{Budget, Incoming};
 use super::dial::{self, dial_from};
+use super::octet;
 use super::yamux::{Opener, Settings, Stream};
-use super::{Tls, octet};
 use crate::clock;
 use crate::metrics::Metrics;
 use crate::task::Tasks;
+use crate::tls::Tls;
 
 /// Octets of answers that are being read, over all sessions.
 const HELD_OCTETS_MAX: usize = 256 << 20;

@@ -5,8 +5,8 @@ use tokio::task::JoinSet;
 use tokio::time::{pause, resume};
 
 use super::*;
-use crate::rpc::TlsConfig;
 use crate::rpc::test_server::{NOTHING, PATIENCE, TestServer, later};
+use crate::tls::TlsConfig;
 
 type Called = Result<Vec<u8>, CallError>;
 

@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 
 use super::*;
-use crate::rpc::{Answered, Call, Config, Fault, Handlers, Listener, Service, Tls, TlsConfig};
+use crate::rpc::{Answered, Call, Config, Fault, Handlers, Listener, Service};
+use crate::tls::{Tls, TlsConfig};
 
 const SERVERS: &str = "server.dc1.consul";
 

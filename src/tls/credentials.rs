@@ -49,15 +49,15 @@ pub enum CredentialsError {
     },
 }
 
-/// Who a side says it is.
+/// The certificate and key that one side presents.
 #[derive(Debug)]
 pub(crate) struct Identity<'a> {
     certificate: &'a Path,
     key: &'a Path,
     /// The certificate, and those that lead from it to an authority.
-    pub(crate) chain: Vec<CertificateDer<'static>>,
+    chain: Vec<CertificateDer<'static>>,
     /// Key of the certificate.
-    pub(crate) secret: PrivateKeyDer<'static>,
+    secret: PrivateKeyDer<'static>,
 }
 
 impl<'a> Identity<'a> {
@@ -77,28 +77,24 @@ impl<'a> Identity<'a> {
         })
     }
 
-    /// What the library holds against it, in words.
-    pub(crate) fn refused(
-        (certificate, key): (&Path, &Path),
-        source: rustls::Error,
-    ) -> CredentialsError {
-        match source {
+    /// Hands chain and key to rustls by `take`, and names the files if they are refused.
+    pub(super) fn present<T>(
+        self,
+        take: impl FnOnce(
+            Vec<CertificateDer<'static>>,
+            PrivateKeyDer<'static>,
+        ) -> Result<T, rustls::Error>,
+    ) -> Result<T, CredentialsError> {
+        let path = self.certificate.to_owned();
+        take(self.chain, self.secret).map_err(|source| match source {
             rustls::Error::InconsistentKeys(rustls::InconsistentKeys::KeyMismatch) => {
                 CredentialsError::Mismatch {
-                    certificate: certificate.to_owned(),
-                    key: key.to_owned(),
+                    certificate: path,
+                    key: self.key.to_owned(),
                 }
             }
-            source => CredentialsError::Certificate {
-                path: certificate.to_owned(),
-                source,
-            },
-        }
-    }
-
-    /// File of the certificate, and of its key.
-    pub(crate) fn files(&self) -> (&'a Path, &'a Path) {
-        (self.certificate, self.key)
+            source => CredentialsError::Certificate { path, source },
+        })
     }
 }
 

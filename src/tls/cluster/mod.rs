@@ -5,26 +5,22 @@
 //!
 //! Source: the reference's documentation of these settings.
 
-mod any_name;
-
 use std::fmt;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use rustls::client::danger::ServerCertVerifier;
-use rustls::client::{WebPkiServerVerifier, verify_server_name};
+use rustls::client::verify_server_name;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::ServerName;
-use rustls::server::{ParsedCertificate, VerifierBuilderError, WebPkiClientVerifier};
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::{RootCertStore, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
-use self::any_name::AnyName;
-use crate::client::AcceptAny;
-use crate::client::credentials::{self, CredentialsError, Identity};
-use crate::client::tls::refusal;
+use super::credentials::{self, CredentialsError, Identity};
+use super::error::{TlsError, in_plain_words};
+use super::trust::Trust;
 
 /// What an operator configures.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -87,32 +83,6 @@ impl TlsConfig {
     }
 }
 
-/// Why it cannot be used. Nothing was changed, and a retry fails again until files or settings
-/// have changed.
-#[derive(Debug, thiserror::Error)]
-pub enum TlsError {
-    /// A file cannot be used.
-    #[error(transparent)]
-    Credentials(#[from] CredentialsError),
-    /// One setting lacks another.
-    #[error("{setting} needs {lacking}")]
-    Lacking {
-        /// The setting that asks for more.
-        setting: &'static str,
-        /// What is missing, and why.
-        lacking: &'static str,
-    },
-    /// A name that no certificate can carry.
-    #[error("server name {0:?} is no host name")]
-    ServerName(String),
-    /// The authorities cannot be used to check anything.
-    #[error("authorities: {0}")]
-    Authorities(#[from] VerifierBuilderError),
-    /// The library refuses the protocol versions.
-    #[error("protocol versions: {0}")]
-    Versions(#[source] rustls::Error),
-}
-
 /// Certificates and keys, loaded and checked. Clones share them.
 #[derive(Clone)]
 pub struct Tls {
@@ -146,14 +116,21 @@ impl Tls {
             return Err(TlsError::Lacking { setting, lacking });
         }
         let name = server_name.trim_end_matches('.').to_owned();
-        let name = ServerName::try_from(name.clone()).map_err(|_| TlsError::ServerName(name))?;
+        let name = ServerName::try_from(name.clone()).map_err(|_| TlsError::ClusterName(name))?;
         let provider = Arc::new(ring::default_provider());
         let files = files_of_authorities(config)?;
         let authorities = Arc::new(credentials::authorities(&files)?);
         let acceptor = acceptor(config, &authorities, &provider)?;
+        let trust = if config.verify_server_hostname {
+            Trust::Named(authorities)
+        } else if config.verify_outgoing {
+            Trust::AnyName(authorities)
+        } else {
+            Trust::AnyCertificate
+        };
         Ok(Self {
             acceptor: acceptor.map(TlsAcceptor::from),
-            connector: TlsConnector::from(connector(config, authorities, provider)?),
+            connector: TlsConnector::from(Arc::new(trust.client(identity(config)?)?)),
             server_name: name,
             checks_servers: config.verify_incoming && config.verify_server_hostname,
         })
@@ -164,7 +141,7 @@ impl Tls {
     /// # Errors
     /// The other side does not speak TLS, or lacks a certificate that it must show; or there is no
     /// certificate here.
-    pub(super) async fn accept<C>(&self, connection: C) -> io::Result<server::TlsStream<C>>
+    pub(crate) async fn accept<C>(&self, connection: C) -> io::Result<server::TlsStream<C>>
     where
         C: AsyncRead + AsyncWrite + Unpin,
     {
@@ -172,7 +149,10 @@ impl Tls {
             let reason = "no certificate is configured";
             return Err(io::Error::new(io::ErrorKind::Unsupported, reason));
         };
-        acceptor.accept(connection).await.map_err(|e| told(&e))
+        acceptor
+            .accept(connection)
+            .await
+            .map_err(|e| in_plain_words(&e))
     }
 
     /// Checks that who connected is a server, where names are checked (`verify_incoming` and
@@ -180,7 +160,7 @@ impl Tls {
     ///
     /// # Errors
     /// It showed no certificate, or one that does not name servers.
-    pub(super) fn check_server<C>(&self, stream: &server::TlsStream<C>) -> io::Result<()> {
+    pub(crate) fn check_server<C>(&self, stream: &server::TlsStream<C>) -> io::Result<()> {
         if !self.checks_servers {
             return Ok(());
         }
@@ -194,7 +174,7 @@ impl Tls {
 
     /// Whether who connected has shown a certificate. It is one of the configured authorities then:
     /// nobody is asked for one without checking it.
-    pub(super) fn is_verified<C>(stream: &server::TlsStream<C>) -> bool {
+    pub(crate) fn is_verified<C>(stream: &server::TlsStream<C>) -> bool {
         stream.get_ref().1.peer_certificates().is_some()
     }
 
@@ -202,18 +182,13 @@ impl Tls {
     ///
     /// # Errors
     /// The server does not prove what it must, refuses this side, or does not speak TLS.
-    pub(super) async fn connect<C>(&self, connection: C) -> io::Result<client::TlsStream<C>>
+    pub(crate) async fn connect<C>(&self, connection: C) -> io::Result<client::TlsStream<C>>
     where
         C: AsyncRead + AsyncWrite + Unpin,
     {
         let connected = self.connector.connect(self.server_name.clone(), connection);
-        connected.await.map_err(|error| told(&error))
+        connected.await.map_err(|error| in_plain_words(&error))
     }
-}
-
-/// A failure in words for people.
-fn told(error: &io::Error) -> io::Error {
-    io::Error::new(error.kind(), refusal(error))
 }
 
 fn files_of_authorities(config: &TlsConfig) -> Result<Vec<PathBuf>, CredentialsError> {
@@ -250,39 +225,8 @@ fn acceptor(
     } else {
         builder.with_no_client_auth()
     };
-    let files = identity.files();
-    let config = builder
-        .with_single_cert(identity.chain, identity.secret)
-        .map_err(|source| Identity::refused(files, source))?;
+    let config = identity.present(|chain, key| builder.with_single_cert(chain, key))?;
     Ok(Some(Arc::new(config)))
-}
-
-fn connector(
-    config: &TlsConfig,
-    authorities: Arc<RootCertStore>,
-    provider: Arc<CryptoProvider>,
-) -> Result<Arc<ClientConfig>, TlsError> {
-    let verifier: Arc<dyn ServerCertVerifier> = if config.verify_server_hostname {
-        let provider = Arc::clone(&provider);
-        WebPkiServerVerifier::builder_with_provider(authorities, provider).build()?
-    } else if config.verify_outgoing {
-        Arc::new(AnyName::new(authorities, Arc::clone(&provider)))
-    } else {
-        Arc::new(AcceptAny(Arc::clone(&provider)))
-    };
-    let builder = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(TlsError::Versions)?
-        .dangerous()
-        .with_custom_certificate_verifier(verifier);
-    let Some(identity) = identity(config)? else {
-        return Ok(Arc::new(builder.with_no_client_auth()));
-    };
-    let files = identity.files();
-    let config = builder
-        .with_client_auth_cert(identity.chain, identity.secret)
-        .map_err(|source| Identity::refused(files, source))?;
-    Ok(Arc::new(config))
 }
 
 #[cfg(test)]

@@ -1,0 +1,17 @@
+//! Certificates, and both sides of TLS.
+//!
+//! `credentials` reads PEM files, and `trust` decides which servers a client accepts. `cluster` is TLS
+//! on port 8300; `client` is that of the command line.
+
+mod client;
+mod cluster;
+mod credentials;
+mod error;
+mod trust;
+
+pub use self::client::{TlsClient, TlsSettings};
+pub use self::cluster::{Tls, TlsConfig};
+pub use self::credentials::CredentialsError;
+pub use self::error::TlsError;
+pub(crate) use self::error::in_plain_words;
+pub(crate) use self::trust::{Trust, system_authorities};
