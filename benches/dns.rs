@@ -15,7 +15,7 @@ use arc_swap::ArcSwap;
 use criterion::{BenchmarkId, Criterion, Throughput};
 use herald::clock;
 use herald::dns::{
-    Freshness, Handler, Options, Received, Reply, Responder, Settings, Sources, Transport,
+    Freshness, Handler, Options, ReceivedQuery, Reply, Responder, Settings, Sources, Transport,
 };
 use herald::store::{Reader, Writer, open_server};
 use herald::types::Status;
@@ -68,7 +68,7 @@ impl Asker {
     }
 
     fn ask(&mut self, query: &Query) -> usize {
-        let received = Received {
+        let received = ReceivedQuery {
             length: query.length,
             transport: Transport::Udp,
             source: SocketAddr::from(([127, 0, 0, 1], 5353)),

@@ -13,11 +13,11 @@ use listenfd::ListenFd;
 
 /// Sockets that nobody has taken yet. Clones share them.
 #[derive(Clone, Default)]
-pub struct Sockets(Arc<Mutex<Vec<Handed>>>);
+pub struct Sockets(Arc<Mutex<Vec<InheritedSocket>>>);
 
 /// One of them.
 #[derive(Debug)]
-struct Handed {
+struct InheritedSocket {
     /// `FileDescriptorName=` of the unit, for people.
     name: String,
     socket: Socket,
@@ -40,7 +40,7 @@ impl Sockets {
         let names = std::env::var("LISTEN_FDNAMES").unwrap_or_default();
         let names = names.split(':').map(str::to_owned);
         let sockets = (0..found.len()).zip(names.chain(std::iter::repeat_with(String::new)));
-        let sockets = sockets.map(|(index, name)| Handed {
+        let sockets = sockets.map(|(index, name)| InheritedSocket {
             name,
             socket: take(&mut found, index),
         });
@@ -68,8 +68,7 @@ impl Sockets {
 
     /// The UDP socket at `address`, if one was handed over.
     pub fn datagrams(&self, address: SocketAddr) -> Option<UdpSocket> {
-        let is_it =
-            |handed: &Handed| matches!(handed.socket, Socket::Datagrams(at, _) if at == address);
+        let is_it = |handed: &InheritedSocket| matches!(handed.socket, Socket::Datagrams(at, _) if at == address);
         match self.remove(is_it)? {
             Socket::Datagrams(_, socket) => Some(socket),
             _ => None,
@@ -78,15 +77,14 @@ impl Sockets {
 
     /// The TCP listener at `address`, if one was handed over.
     pub fn listener(&self, address: SocketAddr) -> Option<TcpListener> {
-        let is_it =
-            |handed: &Handed| matches!(handed.socket, Socket::Listener(at, _) if at == address);
+        let is_it = |handed: &InheritedSocket| matches!(handed.socket, Socket::Listener(at, _) if at == address);
         match self.remove(is_it)? {
             Socket::Listener(_, listener) => Some(listener),
             _ => None,
         }
     }
 
-    fn remove(&self, is_it: impl Fn(&Handed) -> bool) -> Option<Socket> {
+    fn remove(&self, is_it: impl Fn(&InheritedSocket) -> bool) -> Option<Socket> {
         let mut sockets = self.lock();
         let index = sockets.iter().position(is_it)?;
         let handed = sockets.remove(index);
@@ -94,7 +92,7 @@ impl Sockets {
         Some(handed.socket)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Vec<Handed>> {
+    fn lock(&self) -> MutexGuard<'_, Vec<InheritedSocket>> {
         self.0.lock().expect("no holder of this lock panics")
     }
 }
@@ -118,7 +116,7 @@ fn take(found: &mut ListenFd, index: usize) -> Socket {
     Socket::Other
 }
 
-impl fmt::Display for Handed {
+impl fmt::Display for InheritedSocket {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.socket {
             Socket::Datagrams(address, _) => write!(formatter, "{address} (udp)")?,

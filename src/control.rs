@@ -40,7 +40,7 @@ pub struct ReloadError {
 }
 
 /// A reload under way. It goes on though nobody waits for it.
-pub type Reloading = Pin<Box<dyn Future<Output = Result<(), ReloadError>> + Send>>;
+pub type ReloadFuture = Pin<Box<dyn Future<Output = Result<(), ReloadError>> + Send>>;
 
 /// Why the agent did not leave. It stays in its pools and runs on; asking again may help.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -52,7 +52,7 @@ pub struct LeaveError {
 
 /// A leave under way. It goes on though nobody waits for it, and ends once the other members have
 /// been told; the agent stops by itself soon after, when whoever asked has been answered.
-pub type Leaving = Pin<Box<dyn Future<Output = Result<(), LeaveError>> + Send>>;
+pub type LeaveFuture = Pin<Box<dyn Future<Output = Result<(), LeaveError>> + Send>>;
 
 /// A server of the cluster, as the agent knows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,7 +78,7 @@ pub struct RemoveError {
 }
 
 /// A removal under way; it may go on though nobody waits for it.
-pub type Removing = Pin<Box<dyn Future<Output = Result<(), RemoveError>> + Send>>;
+pub type RemovalFuture = Pin<Box<dyn Future<Output = Result<(), RemoveError>> + Send>>;
 
 /// Asks the agent.
 pub trait Control: Send + Sync + 'static {
@@ -89,10 +89,10 @@ pub trait Control: Send + Sync + 'static {
     fn configuration(&self) -> Arc<serde_json::Value>;
 
     /// Reads the configuration again and takes on all of it that can change while running.
-    fn reload(&self) -> Reloading;
+    fn reload(&self) -> ReloadFuture;
 
     /// Has it leave its pools and then stop. Begins at once; asking again joins the leave under way.
-    fn leave(&self) -> Leaving;
+    fn leave(&self) -> LeaveFuture;
 
     /// The members of its LAN pool, or of the WAN pool.
     fn members(&self, wan: bool) -> Vec<Member>;
@@ -112,7 +112,7 @@ pub trait Control: Send + Sync + 'static {
     }
 
     /// Removes a server from the cluster. Only the one that leads does so.
-    fn remove_server(&self, _id: NodeId) -> Removing {
+    fn remove_server(&self, _id: NodeId) -> RemovalFuture {
         let reason = "this agent is no server of a cluster".to_owned();
         Box::pin(std::future::ready(Err(RemoveError { reason })))
     }

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use herald::dns::{
-    self, Config, Freshness, Handler, Options, Received, Reply, Responder, Settings, Sources,
+    self, Config, Freshness, Handler, Options, ReceivedQuery, Reply, Responder, Settings, Sources,
     StaticZones,
 };
 use herald::filter::{Filter, HealthRow, RowKind};
@@ -43,7 +43,7 @@ const BURST: usize = 20;
 struct Identity;
 
 impl Handler for Identity {
-    fn handle(&mut self, received: &Received, buffer: &mut [u8]) -> Reply {
+    fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply {
         buffer[2] |= 0x80;
         Reply::Send(received.length)
     }

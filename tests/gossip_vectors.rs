@@ -9,7 +9,7 @@ use arc_swap::ArcSwapOption;
 use data_encoding::HEXLOWER;
 use herald::gossip::keyring::{Key, Keyring};
 use herald::gossip::wire::{
-    Assembler, Codec, Dropped, Message, Settings, StreamMessage, append_compound, seal_stream,
+    Assembler, Codec, DropReason, Message, Settings, StreamMessage, append_compound, seal_stream,
 };
 use proptest::prelude::*;
 use serde_json::Value;
@@ -75,7 +75,7 @@ impl Vector {
     }
 
     /// The messages of the packet as trees, and each as it is written again.
-    fn open(&self, octets: &[u8]) -> (Result<(), Dropped>, Vec<Value>, Vec<Vec<u8>>) {
+    fn open(&self, octets: &[u8]) -> (Result<(), DropReason>, Vec<Value>, Vec<Vec<u8>>) {
         let (mut trees, mut written) = (Vec::new(), Vec::new());
         let outcome = self.codec().open(octets, &mut |message: Message<'_>| {
             trees.push(tree::message(&message));
@@ -87,7 +87,7 @@ impl Vector {
     }
 
     /// The plain content of the stream, which arrives in pieces of `piece` octets.
-    fn assemble(&self, octets: &[u8], piece: usize) -> Result<Vec<u8>, Dropped> {
+    fn assemble(&self, octets: &[u8], piece: usize) -> Result<Vec<u8>, DropReason> {
         let mut assembler = self.assembler();
         for piece in octets.chunks(piece) {
             if let Some(plain) = assembler.push(piece)? {

@@ -17,14 +17,14 @@ mod program;
 
 use std::time::Duration;
 
-use herald::health::{Followed, Mechanism, Probe, Report, Runner, RunnerConfig, Settings};
+use herald::health::{AliasTarget, Mechanism, Probe, Report, Runner, RunnerConfig, Settings};
 use herald::types::Status;
 
 /// For checks that are no aliases.
 struct NoProbe;
 
 impl Probe for NoProbe {
-    async fn look(&self, _: &str, _: &str) -> Result<Followed, String> {
+    async fn look(&self, _: &str, _: &str) -> Result<AliasTarget, String> {
         Err("nothing is followed here".to_owned())
     }
 }
@@ -46,7 +46,7 @@ async fn run(settings: Settings) -> Report {
 }
 
 async fn run_with(config: RunnerConfig, settings: Settings) -> Report {
-    let mechanism = Mechanism::checked(settings).unwrap();
+    let mechanism = Mechanism::validated(settings).unwrap();
     Runner::new(config).run(&mechanism, 4_096, &NoProbe).await
 }
 

@@ -21,7 +21,7 @@ use anyhow::{Context, bail};
 use arc_swap::ArcSwap;
 use herald::clock::monotonic;
 use herald::dns::{
-    self, Config, Freshness, Handle, Handler, Options, Received, Reply, Responder, Settings,
+    self, Config, Freshness, Handle, Handler, Options, ReceivedQuery, Reply, Responder, Settings,
     Sources, StaticZones,
 };
 use herald::metrics::Metrics;
@@ -42,7 +42,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 struct Identity;
 
 impl Handler for Identity {
-    fn handle(&mut self, received: &Received, buffer: &mut [u8]) -> Reply {
+    fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply {
         match buffer.get_mut(2) {
             Some(flags) if *flags & 0x80 == 0 => {
                 *flags |= 0x80;

@@ -14,7 +14,7 @@ use crate::store;
 use crate::task::Tasks;
 
 /// DNS as the other parts see it.
-pub(super) struct Started {
+pub(super) struct DnsHandles {
     pub(super) handle: dns::Handle,
     pub(super) answers: Answers,
     pub(super) explainer: dns::Explainer,
@@ -25,10 +25,10 @@ pub(super) struct Started {
 pub(super) async fn start(
     config: &Config,
     (catalog, freshness): (store::Reader, Arc<dns::Freshness>),
-    behind: dns::Behind,
+    behind: dns::Upstream,
     metrics: &Metrics,
     tasks: &Tasks,
-) -> Result<Option<Started>, StartError> {
+) -> Result<Option<DnsHandles>, StartError> {
     let Some(listen) = &config.dns else {
         return Ok(None);
     };
@@ -66,7 +66,7 @@ pub(super) async fn start(
         settings,
         slow_zones,
     };
-    Ok(Some(Started {
+    Ok(Some(DnsHandles {
         handle,
         answers,
         explainer,

@@ -66,7 +66,7 @@ pub(super) fn tell_servers(config: &Config, lan: &Pool, local: &Local, tasks: &T
 
 /// Where the servers of a datacenter take calls, in order.
 #[derive(Debug, Default)]
-struct Found {
+struct ServerAddresses {
     alive: Vec<SocketAddr>,
     /// Those that took calls where nobody else does now.
     failed: Vec<SocketAddr>,
@@ -81,12 +81,12 @@ fn follow(
     lan: &Pool,
     datacenter: Datacenter,
     tasks: &Tasks,
-    change: impl Fn(&Found) + Send + 'static,
+    change: impl Fn(&ServerAddresses) + Send + 'static,
 ) {
     let lan = lan.clone();
     tasks.spawn(async move {
         let mut changed = lan.members_changed();
-        let mut known = Found::default();
+        let mut known = ServerAddresses::default();
         loop {
             let mut found = find(&lan.members(), &datacenter);
             found.others = found.alive != known.alive;
@@ -101,7 +101,7 @@ fn follow(
     });
 }
 
-fn find(members: &[Member], datacenter: &Datacenter) -> Found {
+fn find(members: &[Member], datacenter: &Datacenter) -> ServerAddresses {
     let addresses = |status| {
         let those = members.iter().filter(|member| member.status == status);
         let servers = those.filter_map(Server::of);
@@ -115,7 +115,7 @@ fn find(members: &[Member], datacenter: &Datacenter) -> Found {
     let mut failed = addresses(MemberStatus::Failed);
     failed.retain(|address| !alive.contains(address));
     let is_foreign = |it: &Member| it.status == MemberStatus::Alive && is_foreign_server(&it.tags);
-    Found {
+    ServerAddresses {
         alive,
         failed,
         others: false,

@@ -14,7 +14,7 @@ use crate::api::Api;
 use crate::clock::{self, Utc};
 use crate::config::Config;
 use crate::control::{
-    ClusterServer, Control, Description, Leaving, Reloading, RemoveError, Removing,
+    ClusterServer, Control, Description, LeaveFuture, ReloadFuture, RemovalFuture, RemoveError,
 };
 use crate::dns;
 use crate::gossip::membership::Membership;
@@ -33,12 +33,12 @@ pub(super) struct AgentControl {
     raft: Option<Raft>,
     dns: Option<dns::Handle>,
     monitor: Monitor,
-    steering: Steering,
+    steering: Controls,
 }
 
 /// What it can be told to do.
 #[derive(Debug)]
-pub(super) struct Steering {
+pub(super) struct Controls {
     pub(super) membership: Membership,
     pub(super) leaver: Arc<Leaver>,
     pub(super) reloader: Arc<Reloader>,
@@ -50,7 +50,7 @@ impl AgentControl {
         (api, raft): (Api, Option<Raft>),
         dns: Option<dns::Handle>,
         monitor: Monitor,
-        steering: Steering,
+        steering: Controls,
     ) -> Self {
         let identity = &config.identity;
         Self {
@@ -75,11 +75,11 @@ impl Control for AgentControl {
         self.steering.reloader.shown()
     }
 
-    fn reload(&self) -> Reloading {
+    fn reload(&self) -> ReloadFuture {
         self.steering.reloader.begin()
     }
 
-    fn leave(&self) -> Leaving {
+    fn leave(&self) -> LeaveFuture {
         self.steering.leaver.begin()
     }
 
@@ -133,7 +133,7 @@ impl Control for AgentControl {
         Some(servers.collect())
     }
 
-    fn remove_server(&self, id: NodeId) -> Removing {
+    fn remove_server(&self, id: NodeId) -> RemovalFuture {
         let raft = self.raft.clone();
         Box::pin(async move {
             let Some(raft) = raft else {

@@ -4,11 +4,11 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::leave::{End, Ending};
+use super::leave::{End, EndSignal};
 use crate::clock;
 use crate::config::{Config, Join};
 use crate::gossip::membership::Membership;
-use crate::gossip::pool::{JoinFailure, Joined, Pool, Target, reasons, retry_join};
+use crate::gossip::pool::{JoinFailure, JoinOutcome, Pool, Target, reasons, retry_join};
 use crate::gossip::tags::{Role, Server};
 use crate::task::Tasks;
 use crate::types::{Datacenter, Member, MemberStatus};
@@ -51,7 +51,7 @@ pub(super) async fn at_start(config: &Config, membership: &Membership) -> Result
         if join.start.is_empty() {
             continue;
         }
-        let Joined { reached, failed } = pool.join(&join.start, true).await;
+        let JoinOutcome { reached, failed } = pool.join(&join.start, true).await;
         if reached == 0 {
             return Err(JoinError { pool: name, failed });
         }
@@ -66,7 +66,7 @@ pub(super) async fn at_start(config: &Config, membership: &Membership) -> Result
 pub(super) fn again_and_again(
     config: &Config,
     membership: &Membership,
-    ending: &Ending,
+    ending: &EndSignal,
     tasks: &Tasks,
 ) {
     for (name, join, pool) in pools(config, membership) {
@@ -99,7 +99,7 @@ async fn while_lost(name: &str, join: &Join, pool: &Pool) {
         let lost = !knows_server(&pool.members(), pool.name());
         told &= lost;
         if lost && due <= clock::now() {
-            let Joined { reached, failed } = pool.join(&join.retry, true).await;
+            let JoinOutcome { reached, failed } = pool.join(&join.retry, true).await;
             due = clock::now() + join.interval;
             if reached == 0 && !told {
                 told = true;
@@ -140,7 +140,7 @@ pub(super) fn flood(datacenter: Datacenter, membership: &Membership, tasks: &Tas
             changed.mark_unchanged();
             let targets = missing(&datacenter, &lan.members(), &wan.members());
             if !targets.is_empty() {
-                let Joined { failed, .. } = wan.join(&targets, true).await;
+                let JoinOutcome { failed, .. } = wan.join(&targets, true).await;
                 for (target, reason) in failed {
                     tracing::debug!(
                         target: "herald::agent",

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::control::{LeaveError, Leaving};
+use crate::control::{LeaveError, LeaveFuture};
 use crate::gossip::membership::Membership;
 use crate::raft::{Raft, ServerId, Status};
 use crate::task::Tasks;
@@ -24,9 +24,9 @@ pub enum End {
 
 /// Where an agent's end is told and awaited. Clones share it.
 #[derive(Clone, Debug)]
-pub(super) struct Ending(Arc<watch::Sender<Option<End>>>);
+pub(super) struct EndSignal(Arc<watch::Sender<Option<End>>>);
 
-impl Ending {
+impl EndSignal {
     pub(super) fn new() -> Self {
         Self(Arc::new(watch::Sender::new(None)))
     }
@@ -80,7 +80,7 @@ pub(super) struct Leaver {
     /// `None` on a client agent.
     seat: Option<Seat>,
     progress: watch::Sender<Progress>,
-    ending: Ending,
+    ending: EndSignal,
     tasks: Tasks,
 }
 
@@ -88,7 +88,7 @@ impl Leaver {
     pub(super) fn new(
         membership: Membership,
         seat: Option<Seat>,
-        ending: Ending,
+        ending: EndSignal,
         tasks: Tasks,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -102,7 +102,7 @@ impl Leaver {
 
     /// Begins to leave, unless it has begun already. The leave goes on though nobody waits for it,
     /// and ends the agent when it is done.
-    pub(super) fn begin(self: &Arc<Self>) -> Leaving {
+    pub(super) fn begin(self: &Arc<Self>) -> LeaveFuture {
         let mut told = self.progress.subscribe();
         let begins = self.progress.send_if_modified(|progress| {
             let begins = matches!(progress, Progress::Member | Progress::Failed(_));
@@ -235,7 +235,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_first_reason_to_end_is_the_one_that_is_told() {
-        let ending = Ending::new();
+        let ending = EndSignal::new();
         let (waiting, told) = (ending.clone(), ending.clone());
         let ((), end) = tokio::join!(
             async move {

@@ -26,7 +26,7 @@ const HELD_OCTETS_MAX: usize = 256 * 1024;
 /// Most that is heard of libraries.
 const OTHERS_LEVEL_MAX: EventLevel = EventLevel::WARN;
 
-/// The consensus library, which warns of each request that a server did not answer, several times a
+/// openraft, which warns of each request that a server did not answer, several times a
 /// second while one is away, and has errors when it is stopped. What an operator must know of that,
 /// `raft` and `gossip` say once; only `trace` has all of it.
 const CONSENSUS: &str = "openraft";
@@ -182,7 +182,7 @@ fn subscriber(
         .event_format(Layout { format })
         .with_writer(gate)
         .with_filter(wanted);
-    let heard = Heard(monitor.clone()).with_filter(Wanted(monitor.clone()));
+    let heard = MonitorLayer(monitor.clone()).with_filter(MonitorFilter(monitor.clone()));
     let subscriber = tracing_subscriber::registry().with(lines).with(heard);
     (subscriber, Dial(handle))
 }
@@ -231,18 +231,18 @@ where
 }
 
 /// Hands each event to those who listen.
-struct Heard(Monitor);
+struct MonitorLayer(Monitor);
 
-impl<S: Subscriber> Layer<S> for Heard {
+impl<S: Subscriber> Layer<S> for MonitorLayer {
     fn on_event(&self, event: &Event<'_>, _context: Context<'_, S>) {
         with_event(event, |event| self.0.publish(event));
     }
 }
 
 /// Lets through what somebody listens to; asked again whenever that changes.
-struct Wanted(Monitor);
+struct MonitorFilter(Monitor);
 
-impl Wanted {
+impl MonitorFilter {
     fn wants(&self, metadata: &Metadata<'_>) -> bool {
         let grave = *metadata.level() <= OTHERS_LEVEL_MAX;
         let level = if metadata.target().starts_with(CONSENSUS) {
@@ -254,7 +254,7 @@ impl Wanted {
     }
 }
 
-impl<S> Filter<S> for Wanted {
+impl<S> Filter<S> for MonitorFilter {
     fn enabled(&self, metadata: &Metadata<'_>, _context: &Context<'_, S>) -> bool {
         self.wants(metadata)
     }

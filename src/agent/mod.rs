@@ -38,7 +38,7 @@ use std::time::Duration;
 
 use crate::api::{Api, Methods};
 use crate::config::{Config, NodeIdFileError};
-use crate::control::{Control, Leaving, Reloading};
+use crate::control::{Control, LeaveFuture, ReloadFuture};
 use crate::gossip::membership::Membership;
 use crate::gossip::pool::Pool;
 use crate::local::{Local, NodeCount};
@@ -155,7 +155,7 @@ struct Handles {
     local: Local,
     membership: Membership,
     leaver: Arc<leave::Leaver>,
-    ending: leave::Ending,
+    ending: leave::EndSignal,
     reloader: Arc<reload::Reloader>,
 }
 
@@ -230,7 +230,7 @@ impl Agent {
 
     /// Leaves the pools, as [`Control::leave`] does. Begins at once, and goes on though nobody
     /// waits; HTTP and DNS answer until [`Agent::stop`].
-    pub fn leave(&self) -> Leaving {
+    pub fn leave(&self) -> LeaveFuture {
         self.handles.leaver.begin()
     }
 
@@ -241,7 +241,7 @@ impl Agent {
 
     /// Reads the configuration again, as [`Control::reload`] does. Begins at once, and goes on
     /// though nobody waits.
-    pub fn reload(&self) -> Reloading {
+    pub fn reload(&self) -> ReloadFuture {
         self.handles.reloader.begin()
     }
 
@@ -279,7 +279,7 @@ async fn start_parts(
     let registrations = open_directory(config).await?;
     let server = shared::open_server(config, &metrics, layers).await?;
     let membership = start_pools(config, &metrics, &layers.back).await?;
-    let ending = leave::Ending::new();
+    let ending = leave::EndSignal::new();
     let opened = shared::open(config, server, &membership, &metrics, layers).await?;
     let (api, raft) = (opened.api, opened.raft);
     let seat = servers::seat(config, raft.as_ref());
@@ -315,7 +315,7 @@ async fn start_parts(
         (api.clone(), raft.clone()),
         dns.clone(),
         log.monitor,
-        control::Steering {
+        control::Controls {
             membership: membership.clone(),
             leaver: Arc::clone(&leaver),
             reloader: Arc::clone(&reloader),
@@ -447,7 +447,7 @@ async fn start_pools(
 async fn join_others(
     config: &Config,
     membership: &Membership,
-    ending: &leave::Ending,
+    ending: &leave::EndSignal,
     tasks: &Tasks,
 ) -> Result<(), StartError> {
     join::again_and_again(config, membership, ending, tasks);

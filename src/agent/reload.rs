@@ -15,8 +15,8 @@ use super::descriptors;
 use super::effective::effective;
 use super::logging::Dial;
 use crate::api::Capacity;
-use crate::config::{Config, ConfigError, Written};
-use crate::control::{ReloadError, Reloading};
+use crate::config::{Config, ConfigError, KeyValues};
+use crate::control::{ReloadError, ReloadFuture};
 use crate::local::{FilesError, Local};
 use crate::task::Tasks;
 use crate::types::{Datacenter, Network};
@@ -56,7 +56,7 @@ pub(super) struct Reloader {
     /// Set once HTTP has started, which is last.
     http: OnceLock<http::Handle>,
     /// What was written when the agent started.
-    started: Written,
+    started: KeyValues,
     running: Mutex<Config>,
     shown: ArcSwap<Value>,
     turns: Arc<Semaphore>,
@@ -64,7 +64,7 @@ pub(super) struct Reloader {
 
 /// Why nothing was reloaded.
 #[derive(Debug, thiserror::Error)]
-enum Refused {
+enum ReloadFailure {
     #[error(transparent)]
     Config(#[from] ConfigError),
     #[error(transparent)]
@@ -102,7 +102,7 @@ impl Reloader {
 
     /// Begins a reload, which goes on though nobody waits for it: it must not stop half-way with
     /// the request that asked for it. The result, which is also logged.
-    pub(super) fn begin(self: &Arc<Self>) -> Reloading {
+    pub(super) fn begin(self: &Arc<Self>) -> ReloadFuture {
         let Ok(turn) = Arc::clone(&self.turns).try_acquire_owned() else {
             let reason = format!("{RELOADS_MAX} reloads are under way, which is the limit");
             return Box::pin(std::future::ready(Err(ReloadError { reason })));
@@ -130,12 +130,12 @@ impl Reloader {
         Box::pin(async move { told.await.unwrap_or_else(|_| Err(stopping())) })
     }
 
-    async fn reload(&self) -> Result<(), Refused> {
+    async fn reload(&self) -> Result<(), ReloadFailure> {
         let mut running = self.running.lock().await;
-        let http = self.http.get().ok_or(Refused::Starting)?;
+        let http = self.http.get().ok_or(ReloadFailure::Starting)?;
         let flags = running.flags.clone();
         let read = tokio::task::spawn_blocking(move || Config::load(&flags));
-        let new = read.await.map_err(|_| Refused::GivenUp)??;
+        let new = read.await.map_err(|_| ReloadFailure::GivenUp)??;
         let warnings = new.warnings.iter();
         for warning in warnings.filter(|warning| !running.warnings.contains(warning)) {
             tracing::warn!(target: "herald::agent", "{warning}");

@@ -12,14 +12,14 @@ use crate::store::catalog;
 use crate::{dns, leader, raft};
 
 /// The way to shared state, and DNS, which answers from it.
-pub(super) struct Opened {
+pub(super) struct StateHandles {
     pub(super) api: Api,
     pub(super) reader: store::Reader,
     /// This server's part in the cluster; `None` on a client agent.
     pub(super) raft: Option<raft::Raft>,
     /// What DNS is told of the state that it answers from.
     pub(super) freshness: Arc<dns::Freshness>,
-    pub(super) dns: Option<answers::Started>,
+    pub(super) dns: Option<answers::DnsHandles>,
 }
 
 /// What a server has before it is a member.
@@ -29,7 +29,7 @@ pub(super) struct Server {
     /// Whom DNS asks for the leader's state.
     leader: Arc<OnceLock<Api>>,
     freshness: Arc<dns::Freshness>,
-    dns: Option<answers::Started>,
+    dns: Option<answers::DnsHandles>,
     storage: raft::Storage,
 }
 
@@ -50,7 +50,7 @@ pub(super) async fn open_server(
     let (writer, reader) = store::open_server();
     catalog::figures::show(&reader, metrics);
     let leader = Arc::new(OnceLock::new());
-    let behind = dns::Behind::Leader(Arc::clone(&leader));
+    let behind = dns::Upstream::Leader(Arc::clone(&leader));
     let memory = (reader.clone(), Arc::clone(&freshness));
     let dns = answers::start(config, memory, behind, metrics, &layers.front).await?;
     let storage = raft::Storage::open(config.raft.clone(), &layers.back).await?;
@@ -72,16 +72,16 @@ pub(super) async fn open(
     membership: &Membership,
     metrics: &Metrics,
     layers: &Layers,
-) -> Result<Opened, StartError> {
+) -> Result<StateHandles, StartError> {
     let bounds = config.api.clone();
     let Some(server) = server else {
         let freshness = Arc::new(dns::Freshness::new());
         let tasks = &layers.middle;
         let (api, reader, views) = client::open_api(config, membership, &freshness, metrics, tasks);
-        let behind = views.map_or(dns::Behind::Nobody, dns::Behind::Servers);
+        let behind = views.map_or(dns::Upstream::Nobody, dns::Upstream::Servers);
         let memory = (reader.clone(), Arc::clone(&freshness));
         let dns = answers::start(config, memory, behind, metrics, &layers.front).await?;
-        return Ok(Opened {
+        return Ok(StateHandles {
             api,
             reader,
             raft: None,
@@ -107,7 +107,7 @@ pub(super) async fn open(
     servers::follow_kinds(datacenter, &membership.lan, &api, &layers.middle);
     elections::announce(&membership.lan, &raft, &layers.middle);
     streaming::warn(&membership.lan, &layers.middle);
-    Ok(Opened {
+    Ok(StateHandles {
         api,
         reader,
         raft: Some(raft),

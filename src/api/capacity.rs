@@ -41,12 +41,12 @@ pub struct Capacity {
 
 /// A write that is under way. Its octets count until this is dropped.
 #[derive(Debug)]
-pub(super) struct Entering {
+pub(super) struct CapacityPermit {
     capacity: Arc<Capacity>,
     octets: u64,
 }
 
-impl Drop for Entering {
+impl Drop for CapacityPermit {
     fn drop(&mut self) {
         let entering = &self.capacity.entering;
         entering.fetch_sub(self.octets, Ordering::SeqCst);
@@ -82,7 +82,7 @@ impl Capacity {
         self: &Arc<Self>,
         reader: &Reader,
         operations: &[store::Operation],
-    ) -> Result<Entering, FullError> {
+    ) -> Result<CapacityPermit, FullError> {
         let operations = operations.iter().filter_map(|operation| {
             if let store::Operation::Catalog(operation) = operation {
                 Some(operation)
@@ -97,7 +97,7 @@ impl Capacity {
             None => 0,
         };
         let before = self.entering.fetch_add(octets, Ordering::SeqCst);
-        let entering = Entering {
+        let entering = CapacityPermit {
             capacity: Arc::clone(self),
             octets,
         };

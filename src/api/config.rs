@@ -14,9 +14,9 @@ pub struct Config {
     pub datacenter: Datacenter,
     /// This server's address for peers (port 8300).
     pub address: SocketAddr,
-    /// Wait of a blocking read that names none, or zero. Default 300 s (`default_query_time`).
+    /// Wait of a long poll that names none, or zero. Default 300 s (`default_query_time`).
     pub wait_default: Duration,
-    /// Longest wait of a blocking read. Default 600 s (`max_query_time`).
+    /// Longest wait of a long poll. Default 600 s (`max_query_time`).
     pub wait_max: Duration,
 }
 

@@ -19,7 +19,7 @@ const UNDER_WAY_MAX: usize = 16;
 
 /// What an operation changes: a node, and one of its entries. `None` stands for the node itself,
 /// and with it for all on it.
-type Touched = (NodeName, Option<String>);
+type EntryKey = (NodeName, Option<String>);
 
 impl Api {
     /// Gives a state that has at least `excerpt`, without a long poll. Nothing is redacted, so the
@@ -120,11 +120,11 @@ fn rights<'a>(operations: &'a [Operation], state: &'a State) -> Vec<Right<'a>> {
 /// How many of the first operations change different entries; at least one, at most
 /// [`UNDER_WAY_MAX`].
 fn independent(operations: &[Operation]) -> usize {
-    let mut seen: HashSet<Touched> = HashSet::new();
+    let mut seen: HashSet<EntryKey> = HashSet::new();
     let mut nodes: HashSet<NodeName> = HashSet::new();
     for (count, operation) in operations.iter().enumerate() {
         let touched = touched(operation);
-        let clashes = |(node, entry): &Touched| match entry {
+        let clashes = |(node, entry): &EntryKey| match entry {
             None => nodes.contains(node),
             Some(_) => {
                 seen.contains(&(node.clone(), entry.clone()))
@@ -141,14 +141,14 @@ fn independent(operations: &[Operation]) -> usize {
 }
 
 /// What an operation changes. Ids are told apart without regard to case, as the catalog does.
-fn touched(operation: &Operation) -> Vec<Touched> {
+fn touched(operation: &Operation) -> Vec<EntryKey> {
     let service = |id: &str| Some(format!("service {}", id.to_ascii_lowercase()));
     let check = |id: &str| Some(format!("check {}", id.to_ascii_lowercase()));
     match operation {
         Operation::Register(registration) => {
             let node = || registration.node.name.clone();
             let of_service = registration.service.as_ref();
-            let mut touched: Vec<Touched> = of_service
+            let mut touched: Vec<EntryKey> = of_service
                 .map(|it| (node(), service(it.id.as_str())))
                 .into_iter()
                 .collect();

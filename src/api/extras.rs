@@ -130,7 +130,7 @@ mod tests {
         let mut octets = Vec::new();
         RegisterRequest::new(&sent).write(&mut Writer::old(&mut octets));
         let request = RegisterRequest::read(&mut Reader::new(&octets)).unwrap();
-        let (_, arrived) = request.into_draft().unwrap().check().unwrap();
+        let (_, arrived) = request.into_draft().unwrap().validate().unwrap();
         assert_eq!(arrived.service, sent.service);
         let shown = json!(NodeService::plain(&sent.service.unwrap()));
         let said =

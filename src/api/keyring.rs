@@ -20,14 +20,14 @@ pub struct RelayFactorError;
 
 /// How members are asked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct KeyAsking {
+pub struct KeyQueryOptions {
     /// Members that repeat each answer: 0 to [`RELAY_FACTOR_MAX`].
     relay_factor: u8,
     /// Whether only the LAN pool is asked.
     lan_only: bool,
 }
 
-impl KeyAsking {
+impl KeyQueryOptions {
     /// Asks so that `relay_factor` members repeat each answer; only the LAN pool if `lan_only`.
     ///
     /// # Errors
@@ -70,7 +70,7 @@ impl Api {
         &self,
         membership: &Membership,
         operation: &KeyOperation,
-        asking: KeyAsking,
+        asking: KeyQueryOptions,
     ) -> Vec<PoolKeys> {
         let wan = membership.wan.as_ref().filter(|_| !asking.lan_only);
         let ask = async |pool: &Pool| pool.keys(operation.clone(), asking.relay_factor).await;
@@ -246,8 +246,8 @@ mod tests {
 
     #[test]
     fn the_relay_factor_has_a_range() {
-        assert!(KeyAsking::new(RELAY_FACTOR_MAX, true).is_ok());
-        let more = KeyAsking::new(RELAY_FACTOR_MAX + 1, false);
+        assert!(KeyQueryOptions::new(RELAY_FACTOR_MAX, true).is_ok());
+        let more = KeyQueryOptions::new(RELAY_FACTOR_MAX + 1, false);
         assert_eq!(more, Err(RelayFactorError));
     }
 }

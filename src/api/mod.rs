@@ -45,14 +45,14 @@ pub use self::error::{MethodError, RemoteError};
 pub use self::event::unsent;
 pub use self::extras::{ProxyError, ProxyExtras, ServiceExtras};
 pub use self::forward::{Excerpt, Servers};
-pub use self::keyring::{KeyAsking, PoolKeys, RELAY_FACTOR_MAX, RelayFactorError, mistakes};
+pub use self::keyring::{KeyQueryOptions, PoolKeys, RELAY_FACTOR_MAX, RelayFactorError, mistakes};
 pub use self::locations::LOCATIONS_PERIOD;
 pub(crate) use self::method::{Lookup, Read};
 pub use self::rpc::Methods;
 pub(crate) use self::selection::HealthFilter;
 pub use self::server::ReadMeta;
 pub use self::several::several;
-pub use self::views::{Presence, Views, WantError, Wanted};
+pub use self::views::{Presence, ViewKey, Views, WantError};
 pub use crate::raft::ProposeError;
 
 #[cfg(test)]

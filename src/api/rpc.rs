@@ -11,13 +11,13 @@ use super::turns::Turns;
 use super::wire::{self, Decode, Encode, Fields as _, Header, QueryMeta, encode};
 use crate::gossip::membership::Membership;
 use crate::msgpack::Writer;
-use crate::rpc::{Answered, Call, Fault, Pending};
+use crate::rpc::{BoxFuture, Call, CallResult, Fault};
 use crate::types::RequestContext;
 
 /// A method in the list: its name, and the function that serves it.
 pub(super) type Method = (
     &'static str,
-    for<'a> fn(&'a Methods, Call<'a>) -> Pending<'a, Answered>,
+    for<'a> fn(&'a Methods, Call<'a>) -> BoxFuture<'a, CallResult>,
 );
 
 /// The methods of one server, as a service of the agent RPC.

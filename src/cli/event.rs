@@ -32,24 +32,24 @@ pub(super) struct Options {
 }
 
 #[derive(Deserialize)]
-struct Fired {
+struct FiredEvent {
     #[serde(rename = "ID")]
     id: String,
 }
 
 pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let options: Options = flags::parse("event", arguments)?;
-    options.check()?;
+    options.validate()?;
     let client = options.connection.client()?;
     let payload = options.payload.first().cloned().unwrap_or_default();
-    let fired: Fired =
+    let fired: FiredEvent =
         block_on(client.put_octets(&options.path(), payload))?.context("Error firing event")?;
     print(&format!("Event ID: {}\n", escape(&fired.id)));
     Ok(())
 }
 
 impl Options {
-    fn check(&self) -> Result<()> {
+    fn validate(&self) -> Result<()> {
         if self.name.is_empty() {
             bail!("Event name must be specified");
         }

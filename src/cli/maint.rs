@@ -50,7 +50,7 @@ struct Check {
 
 pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let options: Options = flags::parse("maint", arguments)?;
-    options.check()?;
+    options.validate()?;
     let client = options.connection.client()?;
     if options.enable || options.disable {
         options.switch(&client)?;
@@ -61,7 +61,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
 }
 
 impl Options {
-    fn check(&self) -> Result<()> {
+    fn validate(&self) -> Result<()> {
         if self.enable && self.disable {
             bail!("Only one of -enable or -disable may be provided");
         }

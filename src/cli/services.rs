@@ -268,8 +268,8 @@ fn for_api(service: Value) -> Value {
             }
         };
         match value {
-            Value::Array(values) => into.extend(values.into_iter().map(check_for_api)),
-            value => into.push(check_for_api(value)),
+            Value::Array(values) => into.extend(values.into_iter().map(validate_for_api)),
+            value => into.push(validate_for_api(value)),
         }
     }
     checks.append(&mut last);
@@ -301,7 +301,7 @@ fn weights_for_api(weights: Value) -> Value {
     Value::Object(complete)
 }
 
-fn check_for_api(check: Value) -> Value {
+fn validate_for_api(check: Value) -> Value {
     let Value::Object(members) = check else {
         return check;
     };

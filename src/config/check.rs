@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::error::{ConfigError, Problem};
 use super::level::Level;
-use super::load::{Flags, Loaded};
+use super::load::{Flags, MergedSources};
 use super::raw::{Bounded, IpList, Port, Raw, RawDns, Seconds};
 use super::warnings::warnings;
 use super::{Config, Identity, Leave, Log, advertise, membership, memory, node_id, raft, rpc, tls};
@@ -23,7 +23,7 @@ const LEAVE_DRAIN: Duration = Duration::from_secs(5);
 const LOG_AGE: Duration = Duration::from_secs(24 * 3_600);
 
 /// Checks what was read from `flags` and spreads it over the parts.
-pub(super) fn check(loaded: Loaded, flags: &Flags) -> Result<Config, ConfigError> {
+pub(super) fn check(loaded: MergedSources, flags: &Flags) -> Result<Config, ConfigError> {
     let (raw, development) = (&loaded.raw, flags.development);
     let data_dir = non_empty(raw.data_dir.as_deref());
     if data_dir.is_none() && !development {
@@ -31,9 +31,9 @@ pub(super) fn check(loaded: Loaded, flags: &Flags) -> Result<Config, ConfigError
     }
     let founding = raft::founding(raw, &loaded.tree, development)?;
     let identity = identity(raw, development, founding, data_dir)?;
-    check_primary(&loaded, &identity.datacenter)?;
+    validate_primary(&loaded, &identity.datacenter)?;
     let answers = answers(raw, &identity);
-    check_domains(&answers)?;
+    validate_domains(&answers)?;
     // Refuses what only shows once all of it is known.
     dns::Settings::new(answers.clone())?;
     let server = raw.server.unwrap_or(false);
@@ -102,7 +102,7 @@ fn log(raw: &Raw) -> Log {
 
 /// Only where ACLs, certificates and intentions are replicated does another datacenter matter, and
 /// herald has none of them.
-fn check_primary(loaded: &Loaded, own: &Datacenter) -> Result<(), Problem> {
+fn validate_primary(loaded: &MergedSources, own: &Datacenter) -> Result<(), Problem> {
     let place = loaded.tree.place_of("primary_datacenter");
     match (&loaded.raw.primary_datacenter.0, place) {
         (Some(primary), Some(place)) if primary != own => {
@@ -273,7 +273,7 @@ fn answers(raw: &Raw, identity: &Identity) -> dns::Options {
 }
 
 /// Refuses domains that hide something else: reverse names, or each other.
-fn check_domains(answers: &dns::Options) -> Result<(), ConfigError> {
+fn validate_domains(answers: &dns::Options) -> Result<(), ConfigError> {
     // The default is the only one with a final dot.
     let domain = answers.domain.trim_end_matches('.');
     let alternative = answers.alt_domain.as_deref();

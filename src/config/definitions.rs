@@ -197,7 +197,7 @@ struct RawCheck {
 impl<'de> Deserialize<'de> for DefinedService {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let draft = RawService::deserialize(deserializer)?.draft();
-        draft.check().map(Self).map_err(D::Error::custom)
+        draft.validate().map(Self).map_err(D::Error::custom)
     }
 }
 
@@ -207,7 +207,7 @@ impl<'de> Deserialize<'de> for DefinedCheck {
         if draft.name.is_empty() {
             draft.name.clone_from(&draft.id);
         }
-        draft.check().map(Self).map_err(D::Error::custom)
+        draft.validate().map(Self).map_err(D::Error::custom)
     }
 }
 
@@ -216,7 +216,7 @@ impl<'de> Deserialize<'de> for OwnCheck {
         let draft = RawCheck::deserialize(deserializer)?.draft();
         if draft != CheckDraft::default() {
             // Checked again with its service; here a complaint has the check's own place.
-            let checked = draft.clone().check_of_service();
+            let checked = draft.clone().validate_of_service();
             checked.map_err(D::Error::custom)?;
         }
         Ok(Self(draft))

@@ -74,8 +74,8 @@ impl<'de> Deserializer<'de> for &'de Node {
         visitor: V,
     ) -> Result<V::Value, Problem> {
         let result = match &self.value {
-            Value::Object(entries) => check_keys(
-                &Known {
+            Value::Object(entries) => validate_keys(
+                &StructKeys {
                     structure: name,
                     names: known,
                 },
@@ -84,7 +84,7 @@ impl<'de> Deserializer<'de> for &'de Node {
             .and_then(|()| {
                 visitor.visit_map(Members {
                     entries: entries.iter(),
-                    known: Some(Known {
+                    known: Some(StructKeys {
                         structure: name,
                         names: known,
                     }),
@@ -147,12 +147,12 @@ fn describe(value: &Value) -> Unexpected<'_> {
 
 /// The keys of a structure.
 #[derive(Clone, Copy)]
-struct Known {
+struct StructKeys {
     structure: &'static str,
     names: &'static [&'static str],
 }
 
-impl Known {
+impl StructKeys {
     /// The name of the field that `key` spells.
     fn find(&self, key: &str) -> Option<&'static str> {
         let loose = WITHOUT_UNDERSCORES.contains(&self.structure);
@@ -171,7 +171,7 @@ fn without_underscores(text: &str) -> impl Iterator<Item = u8> + '_ {
 }
 
 /// Refuses keys that the structure does not have, and the same key in two spellings.
-fn check_keys(known: &Known, entries: &[Entry]) -> Result<(), Problem> {
+fn validate_keys(known: &StructKeys, entries: &[Entry]) -> Result<(), Problem> {
     for (position, entry) in entries.iter().enumerate() {
         let same = |other: &&Entry| other.key.eq_ignore_ascii_case(&entry.key);
         if let Some(first) = entries.iter().take(position).find(same) {
@@ -195,7 +195,7 @@ fn check_keys(known: &Known, entries: &[Entry]) -> Result<(), Problem> {
 struct Members<'de> {
     entries: std::slice::Iter<'de, Entry>,
     /// The structure's fields; `None` where the keys are free.
-    known: Option<Known>,
+    known: Option<StructKeys>,
     current: Option<&'de Entry>,
 }
 
@@ -206,7 +206,7 @@ impl<'de> MapAccess<'de> for Members<'de> {
         &mut self,
         seed: K,
     ) -> Result<Option<K::Value>, Problem> {
-        // What is not known passed `check_keys` because nothing comes of it, as of `null`.
+        // What is not known passed `validate_keys` because nothing comes of it, as of `null`.
         let known = self.known;
         self.current = self.entries.find(|entry| {
             known.is_none_or(|known| {

@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer};
 
 use super::error::without_number;
 use super::interfaces;
-use super::raw::{Bounded, Parsed, Span, Wanted, expand, from_text};
+use super::raw::{Bounded, FromText, Parsed, Span, expand, from_text};
 use crate::gossip::keyring::{Key, KeyError};
 use crate::gossip::pool;
 use crate::types::Network;
@@ -79,7 +79,7 @@ pub(super) type RetryInterval = AtLeast<100>;
 /// Most octets of a file that holds one key.
 const KEY_FILE_OCTETS_MAX: u64 = 4_096;
 
-impl Wanted for Key {
+impl FromText for Key {
     const WANTED: &'static str = "a key as a string of base64";
     fn read(text: &str) -> Result<Self, String> {
         let key = match text.strip_prefix('@') {
@@ -143,7 +143,7 @@ impl<'de> Deserialize<'de> for Targets {
                 vec![&*expanded]
             };
             for target in &targets {
-                check_target(target)?;
+                validate_target(target)?;
             }
             Ok(Self(targets.into_iter().map(str::to_owned).collect()))
         })
@@ -153,7 +153,7 @@ impl<'de> Deserialize<'de> for Targets {
 /// Longest name of a host, in octets (RFC 1035 §2.3.4).
 const HOST_OCTETS_MAX: usize = 253;
 
-fn check_target(target: &str) -> Result<(), String> {
+fn validate_target(target: &str) -> Result<(), String> {
     let refuse = |reason: &str| Err(format!("{target:?} is nobody to join: {reason}"));
     if target.parse::<IpAddr>().is_ok() {
         return Ok(());
@@ -210,7 +210,7 @@ mod tests {
             "agent-1.example.com.:1",
             "_x.y:65535",
         ] {
-            assert_eq!(check_target(target), Ok(()), "{target}");
+            assert_eq!(validate_target(target), Ok(()), "{target}");
         }
         for target in [
             "",
@@ -228,8 +228,8 @@ mod tests {
             "http://a",
             "a/b",
         ] {
-            assert!(check_target(target).is_err(), "{target}");
+            assert!(validate_target(target).is_err(), "{target}");
         }
-        assert!(check_target(&"a".repeat(254)).is_err());
+        assert!(validate_target(&"a".repeat(254)).is_err());
     }
 }

@@ -14,7 +14,7 @@ use super::hcl;
 use super::later;
 use super::raw::Raw;
 use super::tree::{Node, Value};
-use super::written::Written;
+use super::written::KeyValues;
 use crate::local::FileDefinitions;
 
 /// Largest configuration file, in octets.
@@ -115,13 +115,13 @@ const PROBLEMS_MAX: usize = 100;
 
 /// What files and flags say, put together.
 #[derive(Debug)]
-pub(super) struct Loaded {
+pub(super) struct MergedSources {
     /// The keys.
     pub(super) raw: Raw,
     /// Services and checks with their places.
     pub(super) definitions: FileDefinitions,
     /// The same as it was written.
-    pub(super) written: Written,
+    pub(super) written: KeyValues,
     /// The same with the place of each value.
     pub(super) tree: Node,
     /// What is taken, and probably not meant.
@@ -129,7 +129,7 @@ pub(super) struct Loaded {
 }
 
 /// Reads everything that `flags` name into one checked mirror.
-pub(super) fn load(flags: &Flags) -> Result<Loaded, ConfigError> {
+pub(super) fn load(flags: &Flags) -> Result<MergedSources, ConfigError> {
     let mut whole = Node::empty("default");
     if flags.development {
         whole = whole.merge(Node::parse("flag -dev", DEVELOPMENT)?);
@@ -154,9 +154,9 @@ pub(super) fn load(flags: &Flags) -> Result<Loaded, ConfigError> {
         whole = whole.merge(prepare(node, &mut warnings));
     }
     let raw = mirror(&whole).map_err(ConfigError::Values)?;
-    Ok(Loaded {
+    Ok(MergedSources {
         definitions: definitions::collect(&raw, &whole),
-        written: Written::of(&whole),
+        written: KeyValues::of(&whole),
         raw,
         tree: whole,
         warnings,

@@ -53,7 +53,7 @@ pub use membership::{Gossip, Join, Pool};
 pub(crate) use nearest::nearest;
 pub use node_id::NodeIdFileError;
 pub(crate) use raft::directory as raft_directory;
-pub use written::Written;
+pub use written::KeyValues;
 
 /// Everything an agent needs to start, checked.
 #[derive(Clone, Debug)]
@@ -102,7 +102,7 @@ pub struct Config {
     /// What it was read from, to be read again.
     pub flags: Flags,
     /// What was written there.
-    pub written: Written,
+    pub written: KeyValues,
     /// What is taken, and an operator should know before relying on this agent.
     pub warnings: Vec<String>,
 }

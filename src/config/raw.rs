@@ -347,7 +347,7 @@ impl<T> Default for Parsed<T> {
     }
 }
 
-impl<'de, T: Wanted> Deserialize<'de> for Parsed<T> {
+impl<'de, T: FromText> Deserialize<'de> for Parsed<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         from_text(deserializer, T::WANTED, |text| match text {
             "" => Ok(Self(None)),
@@ -357,14 +357,14 @@ impl<'de, T: Wanted> Deserialize<'de> for Parsed<T> {
 }
 
 /// What a text must be, for complaints.
-pub(super) trait Wanted: Sized {
+pub(super) trait FromText: Sized {
     const WANTED: &'static str;
     fn read(text: &str) -> Result<Self, String>;
 }
 
 macro_rules! wanted {
     ($($name:ty: $wanted:literal),+ $(,)?) => {$(
-        impl Wanted for $name {
+        impl FromText for $name {
             const WANTED: &'static str = $wanted;
             fn read(text: &str) -> Result<Self, String> {
                 <$name as FromStr>::from_str(text).map_err(|error| error.to_string())
@@ -381,7 +381,7 @@ wanted! {
     Domain: "a domain as a string",
 }
 
-impl Wanted for IpAddr {
+impl FromText for IpAddr {
     const WANTED: &'static str = "an IP address as a string";
     fn read(text: &str) -> Result<Self, String> {
         read_ip(text)
@@ -437,7 +437,7 @@ pub(super) struct MetaPairs(pub(super) Meta);
 impl<'de> Deserialize<'de> for MetaPairs {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let pairs = BTreeMap::<String, String>::deserialize(deserializer)?;
-        Meta::checked(pairs).map(Self).map_err(D::Error::custom)
+        Meta::validated(pairs).map(Self).map_err(D::Error::custom)
     }
 }
 

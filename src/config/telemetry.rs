@@ -48,7 +48,7 @@ struct Prefix(String);
 impl<'de> Deserialize<'de> for Prefix {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         from_text(deserializer, "a prefix as a string", |text| {
-            let checked = Naming::check_prefix(text);
+            let checked = Naming::validate_prefix(text);
             checked.map(Self).map_err(|error| error.to_string())
         })
     }

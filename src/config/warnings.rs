@@ -40,7 +40,7 @@ fn about_urls(definitions: &FileDefinitions) -> Vec<String> {
     let checks = definitions.checks.iter();
     let alone = checks.map(|placed| (&placed.place, &placed.definition));
     let mistakes = of_services.chain(alone).filter_map(|(place, check)| {
-        let mistake = check.check_url().err()?;
+        let mistake = check.validate_url().err()?;
         Some(format!("{place}: {mistake}. It stays critical."))
     });
     mistakes.collect()

@@ -33,9 +33,9 @@ const NOT_RELOADED: [&str; 3] = [
 
 /// Every key that files and flags give, by its path, with its value.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct Written(BTreeMap<String, String>);
+pub struct KeyValues(BTreeMap<String, String>);
 
-impl Written {
+impl KeyValues {
     pub(super) fn of(tree: &Node) -> Self {
         let mut keys = BTreeMap::new();
         collect(&mut keys, String::new(), &tree.value);
@@ -58,7 +58,7 @@ impl Written {
 }
 
 /// Values may be secret.
-impl fmt::Debug for Written {
+impl fmt::Debug for KeyValues {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_set().entries(self.0.keys()).finish()
     }

@@ -18,21 +18,21 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use prometheus_client::metrics::counter::Counter;
 
-use crate::api::{Presence, Wanted};
+use crate::api::{Presence, ViewKey};
 use crate::store::Reader;
 use crate::store::catalog::index::{NodeView, ServiceView};
 use crate::store::catalog::state::AddressOwner;
 
-use super::behind::{Known, Lack, Leader};
+use super::behind::{ConfirmedNames, Leader, LookupMiss};
 use super::cache::{Cache, View};
-use super::compress::Written;
+use super::compress::NameParts;
 use super::edns::{Code, Edns, Text};
 use super::encode::{Conclusion, Message, Rcode, Section, Unwritten, rtype};
 use super::freshness::Freshness;
-use super::handler::{self, Handler, Received, Reply, Transport};
-use super::name::{Dotted, Name};
+use super::handler::{self, Handler, ReceivedQuery, Reply, Transport};
+use super::name::{DottedName, Name};
 use super::partial::{Client, Portion, Reminders, Teller};
-use super::question::{Asked, CLASS_ANY, CLASS_IN, HEADER_OCTETS, Packet, Query, decode};
+use super::question::{CLASS_ANY, CLASS_IN, HEADER_OCTETS, Packet, Query, QuestionBuffers, decode};
 use super::random::Random;
 use super::select::Scratch;
 use super::settings::{Home, Settings, Zone};
@@ -70,8 +70,8 @@ pub struct Responder {
     newest: arc_swap::Cache<Arc<ArcSwap<Settings>>, Arc<Settings>>,
     settings: Arc<Settings>,
     freshness: Arc<Freshness>,
-    asked: Asked,
-    last: handler::Asked,
+    asked: QuestionBuffers,
+    last: handler::QuerySummary,
     tools: Tools,
 }
 
@@ -84,7 +84,7 @@ pub(super) struct Tools {
     pub(super) random: Random,
     pub(super) scratch: Scratch,
     pub(super) glue: Vec<Glue>,
-    pub(super) dotted: Dotted,
+    pub(super) dotted: DottedName,
     /// The name being followed in a chain of aliases.
     pub(super) inner: Name,
     /// Why no instance of the service asked is eligible.
@@ -99,9 +99,9 @@ pub(super) struct Tools {
     unencodable: Counter,
     memory: Memory,
     /// Names that servers have told of for this query.
-    known: Vec<(Wanted, Presence)>,
+    known: Vec<(ViewKey, Presence)>,
     /// What the answer lacks.
-    lack: Option<Lack>,
+    lack: Option<LookupMiss>,
     /// Something that exists went while it was being answered.
     torn: bool,
     /// The query, where it may be needed again.
@@ -183,7 +183,7 @@ impl Tools {
             random,
             scratch: Scratch::default(),
             glue: Vec::new(),
-            dotted: Dotted::default(),
+            dotted: DottedName::default(),
             inner: Name::default(),
             reasons: Reasons::default(),
             stale: false,
@@ -260,14 +260,14 @@ impl Tools {
 
     /// Who has an address.
     pub(super) fn owner_of(&mut self, ip: IpAddr) -> Option<AddressOwner> {
-        let known = is_known(&self.known, |wanted| *wanted == Wanted::Address(ip));
+        let known = is_known(&self.known, |wanted| *wanted == ViewKey::Address(ip));
         if self.memory == Memory::Outdated && !known {
-            self.miss(Some(Wanted::Address(ip)));
+            self.miss(Some(ViewKey::Address(ip)));
             return None;
         }
         let owner = self.catalog.dns().owner_of(ip);
         if owner.is_none() && self.memory != Memory::Whole {
-            self.miss(Some(Wanted::Address(ip)));
+            self.miss(Some(ViewKey::Address(ip)));
         }
         owner
     }
@@ -281,7 +281,7 @@ impl Tools {
     /// Something is not in memory, which does not have everything. What nothing can be called does
     /// not exist.
     #[cold]
-    fn miss(&mut self, wanted: Option<Wanted>) {
+    fn miss(&mut self, wanted: Option<ViewKey>) {
         let Some(wanted) = wanted else { return };
         let mut known = self.known.iter();
         match known.find(|(known, _)| *known == wanted) {
@@ -289,13 +289,13 @@ impl Tools {
             Some((_, Presence::Present)) => self.torn = true,
             None => {
                 let fresh = self.memory == Memory::Outdated;
-                self.lack.get_or_insert(Lack::Name { wanted, fresh });
+                self.lack.get_or_insert(LookupMiss::Name { wanted, fresh });
             }
         }
     }
 
     /// Begins with a query, of which `known` is known.
-    fn begin(&mut self, query: &[u8], known: Option<&Known>) {
+    fn begin(&mut self, query: &[u8], known: Option<&ConfirmedNames>) {
         self.lack = None;
         self.torn = false;
         if self.memory != Memory::Whole {
@@ -318,24 +318,24 @@ fn parse<N: FromStr>(folded: &[u8]) -> Option<N> {
     std::str::from_utf8(folded).ok()?.parse().ok()
 }
 
-fn is_known(known: &[(Wanted, Presence)], is_it: impl Fn(&Wanted) -> bool) -> bool {
+fn is_known(known: &[(ViewKey, Presence)], is_it: impl Fn(&ViewKey) -> bool) -> bool {
     known.iter().any(|(wanted, _)| is_it(wanted))
 }
 
-fn service_of(folded: &[u8]) -> Option<Wanted> {
-    parse(folded).map(Wanted::Service)
+fn service_of(folded: &[u8]) -> Option<ViewKey> {
+    parse(folded).map(ViewKey::Service)
 }
 
-fn node_of(folded: &[u8]) -> Option<Wanted> {
-    parse(folded).map(Wanted::Node)
+fn node_of(folded: &[u8]) -> Option<ViewKey> {
+    parse(folded).map(ViewKey::Node)
 }
 
-fn is_service(wanted: &Wanted, folded: &[u8]) -> bool {
-    matches!(wanted, Wanted::Service(name) if name.as_str().as_bytes() == folded)
+fn is_service(wanted: &ViewKey, folded: &[u8]) -> bool {
+    matches!(wanted, ViewKey::Service(name) if name.as_str().as_bytes() == folded)
 }
 
-fn is_node(wanted: &Wanted, folded: &[u8]) -> bool {
-    matches!(wanted, Wanted::Node(name) if name.as_str().as_bytes() == folded)
+fn is_node(wanted: &ViewKey, folded: &[u8]) -> bool {
+    matches!(wanted, ViewKey::Node(name) if name.as_str().as_bytes() == folded)
 }
 
 impl Responder {
@@ -346,15 +346,20 @@ impl Responder {
             newest: arc_swap::Cache::new(sources.settings),
             settings,
             freshness: sources.freshness,
-            asked: Asked::default(),
-            last: handler::Asked::default(),
+            asked: QuestionBuffers::default(),
+            last: handler::QuerySummary::default(),
             tools: Tools::new(sources.catalog, sources.unencodable, sources.reminders),
         }
     }
 
     /// `known` is what the slow path has learned; `None` on a worker, which leaves to that path what
     /// memory lacks or what takes too long.
-    fn respond(&mut self, received: &Received, buffer: &mut [u8], known: Option<&Known>) -> Reply {
+    fn respond(
+        &mut self,
+        received: &ReceivedQuery,
+        buffer: &mut [u8],
+        known: Option<&ConfirmedNames>,
+    ) -> Reply {
         if !Arc::ptr_eq(self.newest.load(), &self.settings) {
             // TTLs are kept beside the slots.
             self.settings = Arc::clone(self.newest.load());
@@ -362,7 +367,7 @@ impl Responder {
         }
         let settings = &*self.settings;
         let zone = settings.primary();
-        self.last = handler::Asked::default();
+        self.last = handler::QuerySummary::default();
         let query = buffer.get(..received.length).unwrap_or_default();
         self.tools.begin(query, known);
         let packet = decode(buffer, received.length, &mut self.asked);
@@ -400,31 +405,36 @@ impl Responder {
 }
 
 impl Handler for Responder {
-    fn handle(&mut self, received: &Received, buffer: &mut [u8]) -> Reply {
+    fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply {
         self.respond(received, buffer, None)
     }
 
     /// Never defers to the leader, however old this server's state is: stale answers are marked, or
     /// SERVFAIL where `allow_stale` is off. Takes the time that it takes.
-    fn handle_alone(&mut self, received: &Received, buffer: &mut [u8]) -> Reply {
-        self.respond(received, buffer, Some(&Known::alone()))
+    fn handle_alone(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply {
+        self.respond(received, buffer, Some(&ConfirmedNames::alone()))
     }
 
-    fn handle_knowing(&mut self, received: &Received, buffer: &mut [u8], known: &Known) -> Reply {
+    fn handle_knowing(
+        &mut self,
+        received: &ReceivedQuery,
+        buffer: &mut [u8],
+        known: &ConfirmedNames,
+    ) -> Reply {
         self.respond(received, buffer, Some(known))
     }
 
-    fn lacks(&mut self) -> Option<Lack> {
+    fn lacks(&mut self) -> Option<LookupMiss> {
         self.tools.lack.take()
     }
 
-    fn asked(&self) -> handler::Asked {
+    fn asked(&self) -> handler::QuerySummary {
         self.last
     }
 }
 
 /// Most octets of a reply.
-fn octets_max(received: &Received, edns: Option<&Edns>, settings: &Settings) -> usize {
+fn octets_max(received: &ReceivedQuery, edns: Option<&Edns>, settings: &Settings) -> usize {
     let octets = match received.transport {
         Transport::Tcp => u16::MAX,
         Transport::Udp => settings.datagram_max(received.source.ip(), edns.map(|edns| edns.size)),
@@ -451,7 +461,7 @@ struct Exchange<'a> {
     /// Most octets of the reply.
     octets_max: usize,
     /// What the slow path has learned; `None` on a worker.
-    known: Option<&'a Known>,
+    known: Option<&'a ConfirmedNames>,
 }
 
 impl Exchange<'_> {
@@ -477,7 +487,7 @@ impl Exchange<'_> {
 
     /// The reply, unless it was made without something that memory may lack.
     fn complete(&self, tools: &mut Tools, buffer: &mut [u8], reply: Reply) -> Reply {
-        let lacks_name = matches!(tools.lack, Some(Lack::Name { .. }));
+        let lacks_name = matches!(tools.lack, Some(LookupMiss::Name { .. }));
         // Before there is a catalog, what is answered here does without one.
         if !self.freshness.is_loaded() {
             return reply;
@@ -546,8 +556,8 @@ impl Exchange<'_> {
         let verdict = match subject {
             Subject::Apex => zone::answer_apex(&context, tools, message),
             Subject::NameServer => zone::answer_name_server(&context, tools, message),
-            Subject::Empty => zone::deny(message, Rcode::NoError, Written::Question),
-            Subject::Missing => zone::deny(message, Rcode::NxDomain, Written::Apex),
+            Subject::Empty => zone::deny(message, Rcode::NoError, NameParts::Question),
+            Subject::Missing => zone::deny(message, Rcode::NxDomain, NameParts::Apex),
             // What exists there is not known: NXDOMAIN would be a lie that resolvers keep.
             Subject::Unreachable => Verdict::failed(Code::NoReachableAuthority),
             Subject::Address(ip) => answer_address(&context, message, self.name, ip),
@@ -659,7 +669,7 @@ impl Exchange<'_> {
             None => Staleness::AskLeader,
             Some(Leader::Followed) => Staleness::Usable(Duration::ZERO),
             Some(Leader::NotAsked) if tools.memory == Memory::Whole => {
-                tools.lack = Some(Lack::Freshness);
+                tools.lack = Some(LookupMiss::Freshness);
                 Staleness::AskLeader
             }
             Some(Leader::NotAsked) => {
@@ -693,10 +703,10 @@ pub(super) fn answer_address(
 ) -> Verdict {
     let ttl = context.settings.node_ttl;
     if !fits_type(context.qtype, ip) {
-        let owner = Written::end_of_question(name, 1);
+        let owner = NameParts::end_of_question(name, 1);
         return zone::deny(message, Rcode::NoError, owner);
     }
-    let written = message.address(Section::Answer, Written::Question, ttl, ip);
+    let written = message.address(Section::Answer, NameParts::Question, ttl, ip);
     Verdict::answered(written == Err(Unwritten::Full))
 }
 

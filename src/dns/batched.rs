@@ -22,7 +22,7 @@ use super::socket::{Datagrams, Local};
 
 /// One socket with the headers that its system calls need.
 #[derive(Debug)]
-pub(crate) enum Batched {
+pub(crate) enum BatchSocket {
     /// An IPv4 socket.
     V4(Headers<SockaddrIn>),
     /// An IPv6 socket.
@@ -84,7 +84,7 @@ pub(crate) enum PacketInfo {
     V6(libc::in6_pktinfo),
 }
 
-impl Batched {
+impl BatchSocket {
     /// Headers for `socket`.
     pub(crate) fn new(socket: Arc<Datagrams>) -> Self {
         if socket.is_ipv6() {
@@ -95,7 +95,7 @@ impl Batched {
     }
 }
 
-impl Link for Batched {
+impl Link for BatchSocket {
     fn receive(&mut self, batch: &mut Batch, wait: Wait) -> io::Result<()> {
         match self {
             Self::V4(headers) => headers.receive(batch, wait),

@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 
 use tokio::time::{Instant, timeout_at};
 
-use crate::api::{Api, Presence, Views, WantError, Wanted};
+use crate::api::{Api, Presence, ViewKey, Views, WantError};
 
 /// Most things that are asked for one query: names that a name may denote, and those in a chain of
 /// aliases.
@@ -18,7 +18,7 @@ const ASKED_MAX: usize = 16;
 
 /// Whoever can be asked.
 #[derive(Clone, Debug, Default)]
-pub enum Behind {
+pub enum Upstream {
     /// Nobody: memory is all there is.
     #[default]
     Nobody,
@@ -30,13 +30,13 @@ pub enum Behind {
 
 /// What an answer lacks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Lack {
+pub enum LookupMiss {
     /// The certainty that memory is as new as the leader's.
     Freshness,
     /// Something that memory may not have.
     Name {
         /// What.
-        wanted: Wanted,
+        wanted: ViewKey,
         /// Whether it is to be as new as the leader knows it, whatever is in memory.
         fresh: bool,
     },
@@ -44,8 +44,8 @@ pub enum Lack {
 
 /// What was learned for one query.
 #[derive(Clone, Debug, Default)]
-pub struct Known {
-    pub(super) names: Vec<(Wanted, Presence)>,
+pub struct ConfirmedNames {
+    pub(super) names: Vec<(ViewKey, Presence)>,
     pub(super) leader: Leader,
     /// Whether nobody can be asked for names.
     pub(super) alone: bool,
@@ -64,14 +64,14 @@ pub(super) enum Leader {
 
 /// Why a query gets no answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Unanswered {
+pub(super) enum UpstreamError {
     /// There is no data for a name yet.
     NotReady,
     /// Nobody could be asked, or nothing can be made of what was said.
     Failed,
 }
 
-impl Known {
+impl ConfirmedNames {
     /// Nobody is left to be asked.
     pub(super) fn alone() -> Self {
         Self {
@@ -82,21 +82,21 @@ impl Known {
     }
 }
 
-impl Behind {
+impl Upstream {
     /// Makes an answer by `attempt`, which says what it lacks for one, asking for that until `limit`.
     pub(super) async fn settle<T>(
         &self,
         limit: Instant,
-        mut attempt: impl FnMut(&Known) -> Result<Option<T>, Lack> + Send,
-    ) -> Result<T, Unanswered> {
+        mut attempt: impl FnMut(&ConfirmedNames) -> Result<Option<T>, LookupMiss> + Send,
+    ) -> Result<T, UpstreamError> {
         let mut known = match self {
-            Self::Nobody => Known::alone(),
-            Self::Leader(_) | Self::Servers(_) => Known::default(),
+            Self::Nobody => ConfirmedNames::alone(),
+            Self::Leader(_) | Self::Servers(_) => ConfirmedNames::default(),
         };
         for _ in 0..ASKED_MAX {
             match attempt(&known) {
-                Ok(answer) => return answer.ok_or(Unanswered::Failed),
-                Err(Lack::Freshness) => {
+                Ok(answer) => return answer.ok_or(UpstreamError::Failed),
+                Err(LookupMiss::Freshness) => {
                     let followed = self.catch_up(limit).await;
                     known.leader = if followed {
                         Leader::Followed
@@ -104,7 +104,7 @@ impl Behind {
                         Leader::Lost
                     };
                 }
-                Err(Lack::Name { wanted, fresh }) => {
+                Err(LookupMiss::Name { wanted, fresh }) => {
                     match self.want(wanted.clone(), fresh, limit).await {
                         Ok(presence) => known.names.push((wanted, presence)),
                         Err(_) if fresh => {
@@ -121,7 +121,7 @@ impl Behind {
                 }
             }
         }
-        Err(Unanswered::Failed)
+        Err(UpstreamError::Failed)
     }
 
     async fn catch_up(&self, limit: Instant) -> bool {
@@ -139,12 +139,12 @@ impl Behind {
 
     async fn want(
         &self,
-        wanted: Wanted,
+        wanted: ViewKey,
         fresh: bool,
         limit: Instant,
-    ) -> Result<Presence, Unanswered> {
+    ) -> Result<Presence, UpstreamError> {
         let Self::Servers(views) = self else {
-            return Err(Unanswered::Failed);
+            return Err(UpstreamError::Failed);
         };
         let answer = if fresh {
             in_time(limit, views.want_fresh(wanted)).await
@@ -153,9 +153,9 @@ impl Behind {
         };
         match answer {
             Some(Ok(presence)) => Ok(presence),
-            Some(Err(WantError::Busy | WantError::Stopping)) => Err(Unanswered::Failed),
+            Some(Err(WantError::Busy | WantError::Stopping)) => Err(UpstreamError::Failed),
             Some(Err(WantError::Read(_) | WantError::Answer(_))) | None => {
-                Err(Unanswered::NotReady)
+                Err(UpstreamError::NotReady)
             }
         }
     }
@@ -166,6 +166,6 @@ async fn in_time<T>(limit: Instant, future: impl Future<Output = T>) -> Option<T
 }
 
 /// Whether it is a service that is also looked up with `_` in the place of each `-`.
-fn is_hyphenated(wanted: &Wanted) -> bool {
-    matches!(wanted, Wanted::Service(name) if name.as_str().contains('-'))
+fn is_hyphenated(wanted: &ViewKey) -> bool {
+    matches!(wanted, ViewKey::Service(name) if name.as_str().contains('-'))
 }

@@ -3,7 +3,7 @@
 //! Names outside the zone are the resolver's business. A chain ends at its first repeat.
 
 use super::answer::{Context, Tools, fits_type};
-use super::compress::{Place, Written};
+use super::compress::{NameParts, Place};
 use super::encode::{Message, rtype};
 use super::name::Name;
 use super::service::{Spot, Step};
@@ -41,7 +41,7 @@ pub(super) fn follow(
             *step = Some(place);
         }
         let spot = Spot {
-            owner: Written::Again(place),
+            owner: NameParts::Again(place),
             ..spot
         };
         // The aliases on the way count for none of the answers that the client is to get.

@@ -24,7 +24,7 @@ pub(super) struct Place {
 
 /// A name to write.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Written<'a> {
+pub(super) enum NameParts<'a> {
     /// The name asked, in its letter case.
     Question,
     /// One that is in the message already.
@@ -43,7 +43,7 @@ pub(super) enum Written<'a> {
     Whole(&'a [u8]),
 }
 
-impl Written<'_> {
+impl NameParts<'_> {
     /// The name asked from one of its labels on.
     pub(super) fn end_of_question(name: &Name, label: usize) -> Self {
         let start = name.start(label);
@@ -70,7 +70,7 @@ pub(super) enum WholeName<'a> {
 
 /// Ends of generated names that are in the message already, by position.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Known {
+pub(super) struct SuffixTable {
     zone: Option<u16>,
     datacenter: Option<u16>,
     node: Option<u16>,
@@ -109,10 +109,10 @@ impl Message<'_> {
 
     /// Whether `name`, in wire format with its root, is the one that `written` stands for: the name
     /// asked, or one written whole.
-    pub(super) fn is_same(&self, written: Written<'_>, name: &[u8]) -> bool {
+    pub(super) fn is_same(&self, written: NameParts<'_>, name: &[u8]) -> bool {
         match written {
-            Written::Question => self.is_question(name),
-            Written::Again(place) => self.octets(place).eq_ignore_ascii_case(name),
+            NameParts::Question => self.is_question(name),
+            NameParts::Again(place) => self.octets(place).eq_ignore_ascii_case(name),
             _ => false,
         }
     }
@@ -132,38 +132,38 @@ impl Message<'_> {
     }
 
     /// Writes a name. Where it is now.
-    pub(super) fn name(&mut self, name: Written<'_>) -> Result<Place, Unwritten> {
+    pub(super) fn name(&mut self, name: NameParts<'_>) -> Result<Place, Unwritten> {
         let at = self.at;
         match name {
-            Written::Question if self.settings.compress => self.put(&QUESTION_POINTER)?,
-            Written::Question => {
+            NameParts::Question if self.settings.compress => self.put(&QUESTION_POINTER)?,
+            NameParts::Question => {
                 let length = self.buffer.get(HEADER_OCTETS..).map_or(0, whole_octets);
                 self.copy(HEADER_OCTETS, length)?;
             }
-            Written::Again(place) => match self.pointer_to(place.at) {
+            NameParts::Again(place) => match self.pointer_to(place.at) {
                 Some(pointer) => self.put(&pointer)?,
                 None => self.copy(place.at, place.octets)?,
             },
-            Written::Apex => self.zone()?,
-            Written::NameServer => {
+            NameParts::Apex => self.zone()?,
+            NameParts::NameServer => {
                 self.put(b"\x02ns")?;
                 self.zone()?;
             }
-            Written::Hostmaster => {
+            NameParts::Hostmaster => {
                 self.put(b"\x0ahostmaster")?;
                 self.zone()?;
             }
-            Written::Node(labels) => {
-                self.check_length(labels, b"\x04node")?;
+            NameParts::Node(labels) => {
+                self.validate_length(labels, b"\x04node")?;
                 self.put(labels)?;
                 self.node()?;
             }
-            Written::Service(labels) => {
-                self.check_length(labels, b"\x07service")?;
+            NameParts::Service(labels) => {
+                self.validate_length(labels, b"\x07service")?;
                 self.put(labels)?;
                 self.service()?;
             }
-            Written::Whole(octets) => self.put(octets)?,
+            NameParts::Whole(octets) => self.put(octets)?,
         }
         Ok(Place {
             at,
@@ -181,7 +181,7 @@ impl Message<'_> {
                 self.names_end()?;
             }
             WholeName::Node(labels) => {
-                self.check_length(labels, b"\x04node")?;
+                self.validate_length(labels, b"\x04node")?;
                 self.put(labels)?;
                 self.put(b"\x04node")?;
                 self.names_end()?;
@@ -226,7 +226,7 @@ impl Message<'_> {
     }
 
     /// Names have at most 255 octets (RFC 1035 §2.3.4).
-    fn check_length(&self, labels: &[u8], keyword: &[u8]) -> Result<(), Unwritten> {
+    fn validate_length(&self, labels: &[u8], keyword: &[u8]) -> Result<(), Unwritten> {
         if labels.len() + keyword.len() + self.zone.names_end.len() > NAME_OCTETS_MAX {
             return Err(Unwritten::Unencodable);
         }

@@ -14,7 +14,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 
 use super::encode::rtype;
-use super::handler::{Asked, Transport};
+use super::handler::{QuerySummary, Transport};
 use super::socket::{self, Datagrams};
 use crate::metrics::Metrics;
 
@@ -123,7 +123,7 @@ impl Count {
 
 impl Row {
     /// Counts what was asked, by type, and whether its answer is stale.
-    pub(crate) fn asked(&self, asked: Asked) {
+    pub(crate) fn asked(&self, asked: QuerySummary) {
         let questions = asked
             .qtype
             .and_then(|qtype| self.questions.get(place(qtype)));
@@ -139,7 +139,7 @@ impl Row {
     }
 
     /// The same where several threads write.
-    pub(crate) fn asked_shared(&self, asked: Asked) {
+    pub(crate) fn asked_shared(&self, asked: QuerySummary) {
         let questions = asked
             .qtype
             .and_then(|qtype| self.questions.get(place(qtype)));
@@ -286,7 +286,7 @@ impl Counters {
             metrics.register(
                 name,
                 help,
-                Shown {
+                SumMetric {
                     counters: Arc::clone(self),
                     figure,
                 },
@@ -347,18 +347,18 @@ enum Figure {
 
 /// Adds the rows up when the metric is asked for.
 #[derive(Clone)]
-struct Shown {
+struct SumMetric {
     counters: Arc<Counters>,
     figure: Figure,
 }
 
-impl fmt::Debug for Shown {
+impl fmt::Debug for SumMetric {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.figure.fmt(formatter)
     }
 }
 
-impl Shown {
+impl SumMetric {
     fn each(&self, mut encoder: MetricEncoder<'_>, pick: fn(&Row) -> u64) -> fmt::Result {
         for transport in [Transport::Udp, Transport::Tcp] {
             let labels = [("transport", transport.to_string())];
@@ -422,7 +422,7 @@ impl Shown {
     }
 }
 
-impl EncodeMetric for Shown {
+impl EncodeMetric for SumMetric {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
         match self.figure {
             Figure::Received => self.each(encoder, |row| row.received.get()),
@@ -472,16 +472,16 @@ mod tests {
             let row = counters.worker(worker).unwrap();
             row.received.add(5);
             row.answer(&nxdomain, Duration::from_micros(3));
-            row.asked(Asked {
+            row.asked(QuerySummary {
                 qtype: Some(rtype::SRV),
                 stale: true,
                 partial: true,
             });
-            row.asked(Asked {
+            row.asked(QuerySummary {
                 qtype: Some(65_280),
-                ..Asked::default()
+                ..QuerySummary::default()
             });
-            row.asked(Asked::default());
+            row.asked(QuerySummary::default());
         }
         counters
             .tcp

@@ -3,8 +3,8 @@
 use std::sync::Mutex;
 
 use super::batch::OCTETS_MAX;
-use super::behind::{Known, Lack};
-use super::handler::{Asked, Handler, Received, Reply};
+use super::behind::{ConfirmedNames, LookupMiss};
+use super::handler::{Handler, QuerySummary, ReceivedQuery, Reply};
 use super::server::Handlers;
 
 /// A pool of desks. Answering does not await, so there are never more desks than the runtime has
@@ -63,18 +63,18 @@ pub(crate) trait Memory: Send + Sync {
     fn answer(
         &self,
         query: &[u8],
-        received: &Received,
-        known: &Known,
-    ) -> Result<Option<(Vec<u8>, Asked)>, Lack>;
+        received: &ReceivedQuery,
+        known: &ConfirmedNames,
+    ) -> Result<Option<(Vec<u8>, QuerySummary)>, LookupMiss>;
 }
 
 impl<H: Handler> Memory for Desks<H> {
     fn answer(
         &self,
         query: &[u8],
-        received: &Received,
-        known: &Known,
-    ) -> Result<Option<(Vec<u8>, Asked)>, Lack> {
+        received: &ReceivedQuery,
+        known: &ConfirmedNames,
+    ) -> Result<Option<(Vec<u8>, QuerySummary)>, LookupMiss> {
         self.with(query, |handler, buffer| {
             match handler.handle_knowing(received, buffer, known) {
                 Reply::Send(octets) => {

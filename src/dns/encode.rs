@@ -9,7 +9,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::compress::{Known, Place, WholeName, Written};
+use super::compress::{NameParts, Place, SuffixTable, WholeName};
 use super::edns::{Code, Edns, Subnet, Text};
 use super::question::{CLASS_IN, HEADER_OCTETS, TYPE_OPT};
 use super::settings::{Settings, Zone};
@@ -99,7 +99,7 @@ pub(super) enum Section {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Mark {
     at: usize,
-    known: Known,
+    known: SuffixTable,
     counts: [u16; 3],
 }
 
@@ -125,7 +125,7 @@ pub(super) struct Message<'b> {
     pub(super) at: usize,
     /// Records end here, so that the OPT record always fits.
     pub(super) end: usize,
-    pub(super) known: Known,
+    pub(super) known: SuffixTable,
     counts: [u16; 3],
     question: u16,
 }
@@ -148,7 +148,7 @@ impl<'b> Message<'b> {
             settings,
             zone,
             at: question_end,
-            known: Known::default(),
+            known: SuffixTable::default(),
             counts: [0; 3],
             question: u16::from(question_end > HEADER_OCTETS),
         }
@@ -209,7 +209,7 @@ impl<'b> Message<'b> {
     pub(super) fn address(
         &mut self,
         section: Section,
-        owner: Written<'_>,
+        owner: NameParts<'_>,
         ttl: u32,
         ip: IpAddr,
     ) -> Result<(), Unwritten> {
@@ -234,7 +234,7 @@ impl<'b> Message<'b> {
         target: WholeName<'_>,
     ) -> Result<Place, Unwritten> {
         self.record(Section::Answer, |message| {
-            message.name(Written::Question)?;
+            message.name(NameParts::Question)?;
             let start = message.at + 10;
             let [ttl0, ttl1, ttl2, ttl3] = ttl.to_be_bytes();
             let ([w0, w1], [p0, p1]) = (weight.to_be_bytes(), port.to_be_bytes());
@@ -252,10 +252,10 @@ impl<'b> Message<'b> {
     pub(super) fn pointer(
         &mut self,
         section: Section,
-        owner: Written<'_>,
+        owner: NameParts<'_>,
         rtype: u16,
         ttl: u32,
-        target: Written<'_>,
+        target: NameParts<'_>,
     ) -> Result<Place, Unwritten> {
         self.record(section, |message| {
             message.name(owner)?;
@@ -271,7 +271,7 @@ impl<'b> Message<'b> {
     pub(super) fn ready(
         &mut self,
         section: Section,
-        owner: Written<'_>,
+        owner: NameParts<'_>,
         rtype: u16,
         ttl: u32,
         rdata: &[u8],
@@ -289,7 +289,7 @@ impl<'b> Message<'b> {
     pub(super) fn soa(
         &mut self,
         section: Section,
-        owner: Written<'_>,
+        owner: NameParts<'_>,
         serial: u32,
     ) -> Result<(), Unwritten> {
         let settings = self.settings;
@@ -297,8 +297,8 @@ impl<'b> Message<'b> {
             let place = message.name(owner)?;
             message.put(&head(rtype::SOA, settings.soa_ttl, 0))?;
             let start = message.at;
-            message.name(Written::NameServer)?;
-            message.name(Written::Hostmaster)?;
+            message.name(NameParts::NameServer)?;
+            message.name(NameParts::Hostmaster)?;
             message.put(&serial.to_be_bytes())?;
             message.put(&settings.soa_timers)?;
             message.patch_length(start)?;

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use super::behind::{Known, Lack};
+use super::behind::{ConfirmedNames, LookupMiss};
 
 /// How a query came.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,7 +15,7 @@ pub enum Transport {
 
 /// A query as received; its octets are the first `length` of the buffer.
 #[derive(Clone, Copy, Debug)]
-pub struct Received {
+pub struct ReceivedQuery {
     /// Octets of the query.
     pub length: usize,
     /// How it came.
@@ -26,7 +26,7 @@ pub struct Received {
 
 /// What the last query was, for the figures.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Asked {
+pub struct QuerySummary {
     /// The type of its question; none if it was no query with one question.
     pub qtype: Option<u16>,
     /// Whether the answer is marked as older than what the leader may know.
@@ -52,29 +52,34 @@ pub enum Reply {
 pub trait Handler: Send + 'static {
     /// Answers the query in `buffer[..received.length]` by overwriting it. `buffer` is as long as
     /// the longest possible answer (65,535 octets).
-    fn handle(&mut self, received: &Received, buffer: &mut [u8]) -> Reply;
+    fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply;
 
     /// Answers like [`Handler::handle`] once there is nobody left to ask: the slow path calls it
     /// for what no static zone covers. [`Reply::Slow`] is SERVFAIL then.
-    fn handle_alone(&mut self, received: &Received, buffer: &mut [u8]) -> Reply {
+    fn handle_alone(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply {
         self.handle(received, buffer)
     }
 
     /// Answers like [`Handler::handle_alone`] while there is somebody left to ask, of whom all in
     /// `known` was learned. [`Reply::Slow`] with something that [`Handler::lacks`] leaves the query
     /// whole in the buffer.
-    fn handle_knowing(&mut self, received: &Received, buffer: &mut [u8], known: &Known) -> Reply {
+    fn handle_knowing(
+        &mut self,
+        received: &ReceivedQuery,
+        buffer: &mut [u8],
+        known: &ConfirmedNames,
+    ) -> Reply {
         let _ = known;
         self.handle_alone(received, buffer)
     }
 
     /// What the answer to the query handled last lacked. By default nothing.
-    fn lacks(&mut self) -> Option<Lack> {
+    fn lacks(&mut self) -> Option<LookupMiss> {
         None
     }
 
     /// What the query handled last was. By default nothing is known of it.
-    fn asked(&self) -> Asked {
-        Asked::default()
+    fn asked(&self) -> QuerySummary {
+        QuerySummary::default()
     }
 }

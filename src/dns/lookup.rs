@@ -77,7 +77,7 @@ pub(super) enum Absence {
     Missing,
     /// It is part of longer names that exist (RFC 8020).
     Empty,
-    /// It is that of an address, as [`Found::below`] makes them.
+    /// It is that of an address, as [`ServiceMatch::below`] makes them.
     Address(IpAddr),
     /// To find out takes a longer scan than [`Context::scan_max`] allows.
     Costly,
@@ -221,7 +221,7 @@ fn choose_trusted<'v>(
 
 /// A service that was found, and which of its instances a name denotes.
 #[derive(Clone, Copy)]
-pub(super) struct Found<'v> {
+pub(super) struct ServiceMatch<'v> {
     pub(super) view: &'v ServiceView,
     pub(super) pool: Pool<'v>,
     /// TTL of the service, in seconds.
@@ -231,7 +231,7 @@ pub(super) struct Found<'v> {
     form: Form<'v>,
 }
 
-impl Found<'_> {
+impl ServiceMatch<'_> {
     /// Why none of the instances is answered.
     pub(super) fn reasons(&self, tools: &Tools) -> Reasons {
         match self.pool.tags {
@@ -257,7 +257,7 @@ pub(super) fn resolve<R>(
     tools: &mut Tools,
     name: &Name,
     labels: usize,
-    then: impl FnOnce(&mut Tools, Found<'_>) -> R,
+    then: impl FnOnce(&mut Tools, ServiceMatch<'_>) -> R,
 ) -> Result<R, Absence> {
     if labels == 0 {
         return Err(Absence::Empty);
@@ -270,7 +270,7 @@ pub(super) fn resolve<R>(
 }
 
 /// Looks up a service as it is written or, where nothing is registered so, with `_` for each `-`.
-fn spelled<R, F: FnOnce(&mut Tools, Found<'_>) -> R>(
+fn spelled<R, F: FnOnce(&mut Tools, ServiceMatch<'_>) -> R>(
     context: &Context<'_>,
     tools: &mut Tools,
     name: &Name,
@@ -289,7 +289,7 @@ fn spelled<R, F: FnOnce(&mut Tools, Found<'_>) -> R>(
 /// refuse names with `_`. The same for its tags.
 #[cold]
 #[inline(never)]
-fn respelled<R, F: FnOnce(&mut Tools, Found<'_>) -> R>(
+fn respelled<R, F: FnOnce(&mut Tools, ServiceMatch<'_>) -> R>(
     context: &Context<'_>,
     tools: &mut Tools,
     name: &Name,
@@ -326,13 +326,13 @@ fn prefixed<R>(
     tools: &mut Tools,
     name: &Name,
     labels: usize,
-    then: impl FnOnce(&mut Tools, Found<'_>) -> R,
+    then: impl FnOnce(&mut Tools, ServiceMatch<'_>) -> R,
 ) -> Result<R, Absence> {
     let is_protocol = |label: &[u8]| matches!(label, b"_tcp" | b"_udp");
     let (first, second) = (name.label(0), name.label(1));
     if labels > 2 && first.starts_with(b"_") && is_protocol(second) {
         let found = spelled(context, tools, name, &(2..labels), |tools, found| {
-            let mut found = Found {
+            let mut found = ServiceMatch {
                 below: Some(name.suffix(2)),
                 ..found
             };
@@ -370,7 +370,7 @@ fn prefixed<R>(
 
 /// Looks up what is registered under these labels to the letter; gives `then` back where that is
 /// nothing.
-fn registered<R, F: FnOnce(&mut Tools, Found<'_>) -> R>(
+fn registered<R, F: FnOnce(&mut Tools, ServiceMatch<'_>) -> R>(
     context: &Context<'_>,
     tools: &mut Tools,
     name: &Name,
@@ -387,7 +387,7 @@ fn registered<R, F: FnOnce(&mut Tools, Found<'_>) -> R>(
             tag => view.tagged(tag),
         }
     {
-        let found = Found {
+        let found = ServiceMatch {
             view,
             pool: Pool::new(context, subset, None),
             ttl,
@@ -424,7 +424,7 @@ fn registered<R, F: FnOnce(&mut Tools, Found<'_>) -> R>(
         Choice::Subset(subset) => Pool::new(context, subset, None),
         Choice::AllTags(subset, tags) => Pool::new(context, subset, Some(tags)),
     };
-    let found = Found {
+    let found = ServiceMatch {
         view,
         pool,
         ttl,
@@ -464,7 +464,7 @@ fn choose<'v>(
 
 /// What the name of a service denotes, for people.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Denoted {
+pub(super) struct NameMeaning {
     /// Name in registered spelling.
     pub(super) service: ServiceName,
     /// Tags that an instance must all have, in ASCII lower case; none means all instances.
@@ -482,8 +482,8 @@ pub(super) fn describe(
     tools: &mut Tools,
     name: &Name,
     labels: usize,
-) -> Result<Denoted, Absence> {
-    resolve(context, tools, name, labels, |_, found| Denoted {
+) -> Result<NameMeaning, Absence> {
+    resolve(context, tools, name, labels, |_, found| NameMeaning {
         service: found.view.name.clone(),
         tags: found.tags(),
         is_rfc2782: found.below.is_some() || matches!(found.form.tags, TagLabels::One(_)),

@@ -47,13 +47,13 @@ mod tcp;
 mod zone;
 
 pub use answer::{Responder, Sources};
-pub use behind::{Behind, Known, Lack};
+pub use behind::{ConfirmedNames, LookupMiss, Upstream};
 pub use config::Config;
 pub use counters::Totals;
 pub use engine::{Handle, StartError, start};
 pub use explain::{Explainer, Explanation};
 pub use freshness::Freshness;
-pub use handler::{Asked, Handler, Received, Reply, Transport};
+pub use handler::{Handler, QuerySummary, ReceivedQuery, Reply, Transport};
 pub use name::DomainError;
 pub use options::{Options, SettingsError, Soa};
 pub use partial::Reminders;

@@ -220,12 +220,12 @@ impl Name {
 /// Labels joined with dots, as the catalog keys its names. Owns the octets where there are several
 /// labels, so that none is allocated.
 #[derive(Clone, Debug)]
-pub(super) struct Dotted {
+pub(super) struct DottedName {
     octets: [u8; 256],
     length: usize,
 }
 
-impl Default for Dotted {
+impl Default for DottedName {
     fn default() -> Self {
         Self {
             octets: [0; 256],
@@ -234,7 +234,7 @@ impl Default for Dotted {
     }
 }
 
-impl Dotted {
+impl DottedName {
     /// Joins the labels of `wire`. `None` if there is none, or one holds a dot itself: such a name
     /// (`a\.b`) is another than that of two labels and never in the catalog.
     pub(super) fn join<'a>(&'a mut self, wire: &'a [u8]) -> Option<&'a [u8]> {
@@ -304,7 +304,7 @@ mod tests {
 
     #[test]
     fn a_label_with_a_dot_is_no_two_labels() {
-        let mut dotted = Dotted::default();
+        let mut dotted = DottedName::default();
         assert_eq!(dotted.join(b"\x01a\x01b"), Some(b"a.b".as_slice()));
         assert_eq!(dotted.join(b"\x03a-b"), Some(b"a-b".as_slice()));
         assert_eq!(dotted.join(b"\x03a.b"), None);

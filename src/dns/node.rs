@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use crate::store::catalog::index::NodeView;
 
 use super::answer::{Context, Tools, Verdict};
-use super::compress::Written;
+use super::compress::NameParts;
 use super::encode::{Message, Rcode, Section, Unwritten, rtype};
 use super::name::Name;
 use super::service::{Spot, Step, conclude, put_alias};
@@ -20,7 +20,7 @@ pub(super) fn answer(
     labels: usize,
 ) -> Verdict {
     let deny = |message: &mut Message<'_>, rcode| {
-        zone::deny(message, rcode, Written::end_of_question(name, labels))
+        zone::deny(message, rcode, NameParts::end_of_question(name, labels))
     };
     let guard = match tools.node_of_labels(name.wire(0, labels)) {
         Ok(guard) => guard,
@@ -33,7 +33,7 @@ pub(super) fn answer(
     };
     let spot = Spot {
         section: Section::Answer,
-        owner: Written::Question,
+        owner: NameParts::Question,
         ttl: context.settings.node_ttl,
     };
     let mut truncated = match put(context, tools, message, spot, node) {

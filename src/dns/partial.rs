@@ -14,7 +14,7 @@ use crate::clock;
 use crate::types::ServiceName;
 
 use super::answer::{Context, Tools};
-use super::lookup::Found;
+use super::lookup::ServiceMatch;
 use super::select::Kind;
 
 /// Time between two lines of the log about one service.
@@ -171,7 +171,7 @@ impl Teller {
 }
 
 /// Notes that an answer leaves instances out, and tells of it where that is due.
-pub(super) fn note(context: &Context<'_>, tools: &mut Tools, found: &Found<'_>, cut: Cut) {
+pub(super) fn note(context: &Context<'_>, tools: &mut Tools, found: &ServiceMatch<'_>, cut: Cut) {
     tools.is_partial = true;
     // With TC, clients know and can ask over TCP.
     let is_told = context.settings.enable_truncate

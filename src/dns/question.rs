@@ -49,7 +49,7 @@ pub(super) struct Query {
 
 /// The larger parts of a query, kept in place so that they are not moved about.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Asked {
+pub(super) struct QuestionBuffers {
     /// The name asked, if the packet is a query.
     pub(super) name: Name,
     /// What the OPT record says, if one was read; for queries against the format, too.
@@ -57,8 +57,8 @@ pub(super) struct Asked {
 }
 
 /// Decodes the packet in `buffer[..length]`.
-pub(super) fn decode(buffer: &mut [u8], length: usize, asked: &mut Asked) -> Packet {
-    let Asked { name, edns } = asked;
+pub(super) fn decode(buffer: &mut [u8], length: usize, asked: &mut QuestionBuffers) -> Packet {
+    let QuestionBuffers { name, edns } = asked;
     *edns = None;
     let Some(header) = buffer.get(..length).and_then(Header::read) else {
         return Packet::Ignored;

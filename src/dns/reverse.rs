@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use crate::store::catalog::state::AddressOwner;
 
 use super::answer::{Context, Tools, Verdict};
-use super::compress::{Place, Written};
+use super::compress::{NameParts, Place};
 use super::encode::{Message, Rcode, Section, Unwritten, rtype};
 use super::name::{LABEL_OCTETS_MAX, Name};
 use super::settings::Zone;
@@ -40,7 +40,7 @@ pub(super) fn answer(
     if apex_label == 0 && matches!(context.qtype, rtype::SOA | rtype::NS) {
         return Some(zone::answer_apex(context, tools, message));
     }
-    let apex = Written::end_of_question(name, apex_label);
+    let apex = NameParts::end_of_question(name, apex_label);
     let owner = match read(name) {
         Reverse::Part => return Some(zone::deny(message, Rcode::NoError, apex)),
         Reverse::Address(ip) => tools.owner_of(ip.to_canonical()),
@@ -70,12 +70,18 @@ fn put(
 ) -> Result<Place, Unwritten> {
     let mut wire = Labels::default();
     let target = match owner {
-        AddressOwner::Node(name) => wire.read(name.as_str()).map(Written::Node),
-        AddressOwner::Service(name) => wire.read(name.as_str()).map(Written::Service),
+        AddressOwner::Node(name) => wire.read(name.as_str()).map(NameParts::Node),
+        AddressOwner::Service(name) => wire.read(name.as_str()).map(NameParts::Service),
     };
     let target = target.ok_or(Unwritten::Unencodable)?;
     let ttl = context.settings.node_ttl;
-    message.pointer(Section::Answer, Written::Question, rtype::PTR, ttl, target)
+    message.pointer(
+        Section::Answer,
+        NameParts::Question,
+        rtype::PTR,
+        ttl,
+        target,
+    )
 }
 
 /// Labels of a dotted name in wire format, without a root.

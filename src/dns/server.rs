@@ -16,7 +16,7 @@ use std::time::Duration;
 use super::batch::{Batch, Link, Slot, Wait};
 use super::config::Config;
 use super::counters::{Counters, Row};
-use super::handler::{Handler, Received, Reply, Transport};
+use super::handler::{Handler, ReceivedQuery, Reply, Transport};
 use super::queue::Queue;
 use super::slow::{Return, Slow};
 use super::socket::{Datagrams, WAIT_MAX};
@@ -80,7 +80,7 @@ impl<H: Handler> Worker<H> {
     pub(crate) fn run(self, config: &Config) {
         #[cfg(target_os = "linux")]
         if config.batching {
-            return self.serve(config, super::batched::Batched::new);
+            return self.serve(config, super::batched::BatchSocket::new);
         }
         self.serve(config, super::plain::Plain::new);
     }
@@ -225,7 +225,7 @@ impl<H: Handler> Desk<'_, H> {
 
     /// Answers one query; the octets to send, or 0.
     fn answer(&mut self, socket: &Arc<Datagrams>, slot: &Slot, buffer: &mut [u8]) -> usize {
-        let received = Received {
+        let received = ReceivedQuery {
             length: slot.length,
             transport: Transport::Udp,
             source: slot.source,

@@ -5,10 +5,10 @@ use std::net::IpAddr;
 use crate::store::catalog::index::InstanceView;
 
 use super::answer::{Context, Tools, Verdict, answer_address};
-use super::compress::{Place, Written};
+use super::compress::{NameParts, Place};
 use super::edns::Code;
 use super::encode::{Message, Rcode, Section, Unwritten, rtype};
-use super::lookup::{Absence, Found};
+use super::lookup::{Absence, ServiceMatch};
 use super::name::Name;
 use super::partial::{self, Cut, Limit};
 use super::select::Kind;
@@ -35,7 +35,7 @@ pub(super) fn answer(
         }
         Some(put_found(context, tools, message, &found, implied))
     });
-    let owner = || Written::end_of_question(name, labels);
+    let owner = || NameParts::end_of_question(name, labels);
     Some(match outcome {
         Ok(Some(truncated)) => conclude(context, message, name, labels, truncated),
         Ok(None) => Verdict {
@@ -53,7 +53,7 @@ pub(super) fn answer(
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Spot<'a> {
     pub(super) section: Section,
-    pub(super) owner: Written<'a>,
+    pub(super) owner: NameParts<'a>,
     pub(super) ttl: u32,
 }
 
@@ -75,7 +75,7 @@ fn put_found(
     context: &Context<'_>,
     tools: &mut Tools,
     message: &mut Message<'_>,
-    found: &Found<'_>,
+    found: &ServiceMatch<'_>,
     implied: bool,
 ) -> bool {
     match context.qtype {
@@ -84,7 +84,7 @@ fn put_found(
         _ => {
             let spot = Spot {
                 section: Section::Answer,
-                owner: Written::Question,
+                owner: NameParts::Question,
                 ttl: found.ttl,
             };
             match put_addresses(context, tools, message, spot, found) {
@@ -106,7 +106,7 @@ pub(super) fn conclude(
 ) -> Verdict {
     match (message.answers(), truncated) {
         (0, false) => {
-            let owner = Written::end_of_question(name, labels);
+            let owner = NameParts::end_of_question(name, labels);
             zone::deny(message, Rcode::NoError, owner)
         }
         // An empty answer without TC would say that there is nothing.
@@ -122,7 +122,7 @@ pub(super) fn put_addresses(
     tools: &mut Tools,
     message: &mut Message<'_>,
     spot: Spot<'_>,
-    found: &Found<'_>,
+    found: &ServiceMatch<'_>,
 ) -> Step {
     let pool = found.pool;
     let kind = match context.qtype {
@@ -214,7 +214,7 @@ pub(super) fn put_alias(
     spot: Spot<'_>,
     host: &[u8],
 ) -> Step {
-    let target = Written::Whole(host);
+    let target = NameParts::Whole(host);
     match message.pointer(spot.section, spot.owner, rtype::CNAME, spot.ttl, target) {
         Ok(place) => Step::Alias(place),
         Err(Unwritten::Full) => Step::Done { truncated: true },

@@ -19,12 +19,12 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, oneshot};
 
-use super::behind::{Behind, Known, Unanswered};
+use super::behind::{ConfirmedNames, Upstream, UpstreamError};
 use super::config::SlowLimits;
 use super::counters::Counters;
 use super::desk::Memory;
 use super::freshness::Freshness;
-use super::handler::{Received, Transport};
+use super::handler::{ReceivedQuery, Transport};
 use super::options::Options;
 use super::settings::Settings;
 use super::socket::{Datagrams, Local};
@@ -85,7 +85,7 @@ pub struct Help {
     /// Zones from files, asked first.
     pub zones: StaticZones,
     /// Who tells what memory lacks.
-    pub behind: Behind,
+    pub behind: Upstream,
     /// The choices in force, which bound the answers of the zones.
     pub settings: Arc<ArcSwap<Settings>>,
     /// Tells when there is a first state to answer from.
@@ -100,7 +100,7 @@ impl From<StaticZones> for Help {
         let settings = Settings::new(options).expect("the defaults are sound");
         Self {
             zones,
-            behind: Behind::Nobody,
+            behind: Upstream::Nobody,
             settings: Arc::new(ArcSwap::from_pointee(settings)),
             freshness: Arc::new(Freshness::fresh()),
         }
@@ -148,7 +148,7 @@ impl Slow {
     /// again after silence.
     pub(crate) fn hand_over(
         &self,
-        received: &Received,
+        received: &ReceivedQuery,
         buffer: &mut [u8],
         to: Return<'_>,
     ) -> usize {
@@ -163,7 +163,7 @@ impl Slow {
         fail(buffer, received.length, NO_REACHABLE_AUTHORITY)
     }
 
-    fn take(&self, received: &Received, query: &[u8], to: Return<'_>) -> Option<()> {
+    fn take(&self, received: &ReceivedQuery, query: &[u8], to: Return<'_>) -> Option<()> {
         let room = Arc::clone(&self.room).try_acquire_owned().ok()?;
         let job = Job {
             query: query.to_vec(),
@@ -192,7 +192,7 @@ impl Pool {
     async fn work(&self, job: Job) {
         let deadline = job.since + self.deadline;
         let answer = tokio::time::timeout_at(deadline, self.ask(&job)).await;
-        let answer = answer.unwrap_or(Err(Unanswered::Failed));
+        let answer = answer.unwrap_or(Err(UpstreamError::Failed));
         let answer = answer.unwrap_or_else(|unanswered| {
             self.counters.slow_late.inc();
             failure(&job.query, unanswered.code())
@@ -210,8 +210,8 @@ impl Pool {
         }
     }
 
-    async fn ask(&self, job: &Job) -> Result<Vec<u8>, Unanswered> {
-        let received = Received {
+    async fn ask(&self, job: &Job) -> Result<Vec<u8>, UpstreamError> {
+        let received = ReceivedQuery {
             length: job.query.len(),
             transport: job.transport,
             source: job.source,
@@ -221,7 +221,7 @@ impl Pool {
         let zones = &self.help.zones;
         match zones.answer(&job.query, &received, &settings).await {
             Answer::Made(answer) => return Ok(answer),
-            Answer::Failed => return Err(Unanswered::Failed),
+            Answer::Failed => return Err(UpstreamError::Failed),
             Answer::NotCovered => {}
         }
         // Something is left to answer from memory where nobody tells in time.
@@ -229,7 +229,7 @@ impl Pool {
         drop(working);
         self.help.freshness.loaded_by(limit).await;
         let mut working = Some(self.working().await?);
-        let attempt = |known: &Known| {
+        let attempt = |known: &ConfirmedNames| {
             let answer = self.memory.answer(&job.query, &received, known);
             // Who waits for others keeps nobody from working.
             working = None;
@@ -244,13 +244,13 @@ impl Pool {
         Ok(answer)
     }
 
-    async fn working(&self) -> Result<SemaphorePermit<'_>, Unanswered> {
+    async fn working(&self) -> Result<SemaphorePermit<'_>, UpstreamError> {
         let working = self.working.acquire().await;
-        working.map_err(|_| Unanswered::Failed)
+        working.map_err(|_| UpstreamError::Failed)
     }
 }
 
-impl Unanswered {
+impl UpstreamError {
     /// The extended error.
     fn code(self) -> u16 {
         match self {

@@ -9,9 +9,9 @@ use crate::store::catalog::index::{InstanceView, NodeView, Target};
 
 use super::answer::{Context, Tools};
 use super::chain;
-use super::compress::{Place, WholeName, Written};
+use super::compress::{NameParts, Place, WholeName};
 use super::encode::{Message, Section, Unwritten, rtype};
-use super::lookup::{Found, Pool};
+use super::lookup::{Pool, ServiceMatch};
 use super::node;
 use super::partial::{self, Cut, Limit};
 use super::select::Kind;
@@ -44,7 +44,7 @@ pub(super) fn put(
     context: &Context<'_>,
     tools: &mut Tools,
     message: &mut Message<'_>,
-    found: &Found<'_>,
+    found: &ServiceMatch<'_>,
 ) -> bool {
     let (pool, ttl) = (found.pool, found.ttl);
     let mut glue = std::mem::take(&mut tools.glue);
@@ -69,7 +69,7 @@ fn put_records(
     context: &Context<'_>,
     tools: &mut Tools,
     message: &mut Message<'_>,
-    found: &Found<'_>,
+    found: &ServiceMatch<'_>,
     glue: &mut Vec<Glue>,
 ) -> Option<Limit> {
     let pool = found.pool;
@@ -115,7 +115,7 @@ struct Records<'a, 'b> {
     context: &'a Context<'a>,
     message: &'a mut Message<'b>,
     ttl: u32,
-    /// See [`Found::below`].
+    /// See [`ServiceMatch::below`].
     below: Option<&'a [u8]>,
     glue: &'a mut Vec<Glue>,
     unencodable: usize,
@@ -196,7 +196,7 @@ fn put_addresses(message: &mut Message<'_>, glue: &[Glue], ttl: u32) -> Result<(
         let [v4, v6] = *addresses;
         has_both |= v4.is_some() && v6.is_some();
         if let Some(ip) = v4.or(v6) {
-            message.address(Section::Additional, Written::Again(*target), ttl, ip)?;
+            message.address(Section::Additional, NameParts::Again(*target), ttl, ip)?;
         }
     }
     if !has_both {
@@ -207,7 +207,7 @@ fn put_addresses(message: &mut Message<'_>, glue: &[Glue], ttl: u32) -> Result<(
     } in glue
     {
         if let [Some(_), Some(ip)] = *addresses {
-            message.address(Section::Additional, Written::Again(*target), ttl, ip)?;
+            message.address(Section::Additional, NameParts::Again(*target), ttl, ip)?;
         }
     }
     Ok(())
@@ -228,7 +228,7 @@ fn put_chains(
         };
         let spot = Spot {
             section: Section::Additional,
-            owner: Written::Again(glue.target),
+            owner: NameParts::Again(glue.target),
             ttl,
         };
         let context = Context {
@@ -296,10 +296,10 @@ fn put_metadata_of(
     let Some(labels) = node.labels.as_deref() else {
         return Ok(());
     };
-    let mut owner = name.map_or(Written::Node(labels), Written::Again);
+    let mut owner = name.map_or(NameParts::Node(labels), NameParts::Again);
     for rdata in &node.txt {
         match message.ready(Section::Additional, owner, rtype::TXT, ttl, rdata) {
-            Ok(place) => owner = Written::Again(place),
+            Ok(place) => owner = NameParts::Again(place),
             Err(Unwritten::Full) => return Err(Unwritten::Full),
             // A name that no message can carry: the SRV record does without it.
             Err(Unwritten::Unencodable) => return Ok(()),

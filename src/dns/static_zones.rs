@@ -25,7 +25,7 @@ use hickory_server::server::{Request, RequestHandler, ResponseHandler, ResponseI
 use hickory_server::store::file::{FileConfig, FileZoneHandler};
 use hickory_server::zone_handler::{AxfrPolicy, Catalog, MessageResponse, ZoneType};
 
-use super::handler::{Received, Transport};
+use super::handler::{ReceivedQuery, Transport};
 use super::settings::Settings;
 
 /// Ending of a zone file's name.
@@ -143,7 +143,7 @@ impl StaticZones {
     pub(crate) async fn answer(
         &self,
         query: &[u8],
-        received: &Received,
+        received: &ReceivedQuery,
         settings: &Settings,
     ) -> Answer {
         let protocol = match received.transport {

@@ -22,7 +22,7 @@ use super::batch::OCTETS_MAX;
 use super::config::TcpLimits;
 use super::counters::Counters;
 use super::desk::Desks;
-use super::handler::{Handler, Received, Reply, Transport};
+use super::handler::{Handler, ReceivedQuery, Reply, Transport};
 use super::slow::{Return, Slow};
 use crate::clients::{Clients, Place};
 use crate::clock;
@@ -61,7 +61,7 @@ struct Connection<H> {
 
 /// A reason to close the connection; nobody is told.
 #[derive(Debug, thiserror::Error)]
-enum Closed {
+enum CloseReason {
     #[error("the peer closed, or failed: {0}")]
     Peer(#[from] io::Error),
     #[error("the peer stalled")]
@@ -134,7 +134,7 @@ impl<H: Handler> Connection<H> {
         server.counters.connections.dec();
     }
 
-    async fn serve(&mut self) -> Result<std::convert::Infallible, Closed> {
+    async fn serve(&mut self) -> Result<std::convert::Infallible, CloseReason> {
         let limits = self.server.limits.clone();
         // When the connection has been idle for too long.
         let mut until = clock::now() + limits.first_octet;
@@ -161,25 +161,25 @@ impl<H: Handler> Connection<H> {
     }
 
     /// Reads some octets.
-    async fn read(&mut self, until: Instant) -> Result<(), Closed> {
+    async fn read(&mut self, until: Instant) -> Result<(), CloseReason> {
         let missing = missing(&self.incoming).max(1);
         self.incoming
             .reserve(missing.clamp(READ_OCTETS, OCTETS_MAX));
         let read = timeout_at(until, self.stream.read_buf(&mut self.incoming));
         tokio::select! {
             biased;
-            () = self.server.stopping.cancelled() => Err(Closed::Stopping),
+            () = self.server.stopping.cancelled() => Err(CloseReason::Stopping),
             read = read => match read {
-                Ok(Ok(0)) => Err(Closed::Peer(io::ErrorKind::UnexpectedEof.into())),
+                Ok(Ok(0)) => Err(CloseReason::Peer(io::ErrorKind::UnexpectedEof.into())),
                 Ok(Ok(_)) => Ok(()),
                 Ok(Err(error)) => Err(error.into()),
-                Err(_) => Err(Closed::Stalled),
+                Err(_) => Err(CloseReason::Stalled),
             },
         }
     }
 
     /// Answers every complete message at hand and keeps the rest; whether there was an answer.
-    async fn answer_complete(&mut self) -> Result<bool, Closed> {
+    async fn answer_complete(&mut self) -> Result<bool, CloseReason> {
         let mut answered = false;
         let mut at = 0;
         let outcome = loop {
@@ -189,7 +189,7 @@ impl<H: Handler> Connection<H> {
             };
             let length = query.len();
             if length < HEADER_OCTETS {
-                break Err(Closed::Runt(length));
+                break Err(CloseReason::Runt(length));
             }
             let range = at + 2..at + 2 + length;
             at = range.end;
@@ -211,7 +211,7 @@ impl<H: Handler> Connection<H> {
         row.received.add_shared(1);
         let before = self.outgoing.len();
         let query = self.incoming.get(range).unwrap_or_default();
-        let received = Received {
+        let received = ReceivedQuery {
             length: query.len(),
             transport: Transport::Tcp,
             source: self.peer,
@@ -251,13 +251,13 @@ impl<H: Handler> Connection<H> {
             .is_some()
     }
 
-    async fn flush(&mut self) -> Result<(), Closed> {
+    async fn flush(&mut self) -> Result<(), CloseReason> {
         if self.outgoing.is_empty() {
             return Ok(());
         }
         let write = self.stream.write_all(&self.outgoing);
         let written = timeout(self.server.limits.write, write).await;
-        written.map_err(|_| Closed::Stalled)??;
+        written.map_err(|_| CloseReason::Stalled)??;
         self.outgoing = Vec::new();
         Ok(())
     }

@@ -8,7 +8,7 @@ use crate::store::catalog::index::NodeView;
 use crate::types::is_dns_label;
 
 use super::answer::{Context, Tools, Verdict, fits_type};
-use super::compress::{Place, Written};
+use super::compress::{NameParts, Place};
 use super::encode::{Message, Rcode, Section, Unwritten, rtype};
 use super::select::{Kind, Selection, Spans};
 
@@ -22,7 +22,7 @@ const NAME_SERVERS_MAX: usize = 3;
 ///
 /// `owner` is the lowest name that somebody may forward to herald, such as `service.<zone>`: BIND turns
 /// NODATA into SERVFAIL if the SOA is from above the zone that it forwards.
-pub(super) fn deny(message: &mut Message<'_>, rcode: Rcode, owner: Written<'_>) -> Verdict {
+pub(super) fn deny(message: &mut Message<'_>, rcode: Rcode, owner: NameParts<'_>) -> Verdict {
     // Left out only where a very long zone does not fit in a very small answer.
     let _ = message.soa(Section::Authority, owner, serial());
     Verdict {
@@ -40,18 +40,18 @@ pub(super) fn answer_apex(
 ) -> Verdict {
     match context.qtype {
         rtype::SOA => {
-            let written = message.soa(Section::Answer, Written::Question, serial());
+            let written = message.soa(Section::Answer, NameParts::Question, serial());
             put_name_servers(context, tools, message, Section::Authority);
             Verdict::answered(written == Err(Unwritten::Full))
         }
         rtype::NS => {
             let truncated = put_name_servers(context, tools, message, Section::Answer);
             if message.answers() == 0 && !truncated {
-                return deny(message, Rcode::NoError, Written::Question);
+                return deny(message, Rcode::NoError, NameParts::Question);
             }
             Verdict::answered(truncated && context.settings.enable_truncate)
         }
-        _ => deny(message, Rcode::NoError, Written::Question),
+        _ => deny(message, Rcode::NoError, NameParts::Question),
     }
 }
 
@@ -61,9 +61,15 @@ pub(super) fn answer_name_server(
     tools: &mut Tools,
     message: &mut Message<'_>,
 ) -> Verdict {
-    put_server_addresses(context, tools, message, Section::Answer, Written::Question);
+    put_server_addresses(
+        context,
+        tools,
+        message,
+        Section::Answer,
+        NameParts::Question,
+    );
     match message.answers() {
-        0 => deny(message, Rcode::NoError, Written::Apex),
+        0 => deny(message, Rcode::NoError, NameParts::Apex),
         _ => Verdict::answered(false),
     }
 }
@@ -74,7 +80,7 @@ pub(super) fn put_server_addresses(
     tools: &mut Tools,
     message: &mut Message<'_>,
     section: Section,
-    owner: Written<'_>,
+    owner: NameParts<'_>,
 ) {
     let servers = servers(context, tools, |node| {
         node.v4.is_some() || node.v6.is_some()
@@ -109,8 +115,8 @@ fn put_name_servers(
         let Some(label) = lower_case(node, &mut label) else {
             continue;
         };
-        let target_name = Written::Node(label);
-        match message.pointer(section, Written::Question, rtype::NS, ttl, target_name) {
+        let target_name = NameParts::Node(label);
+        match message.pointer(section, NameParts::Question, rtype::NS, ttl, target_name) {
             Ok(place) => *target = Some((place, node)),
             Err(Unwritten::Full) => truncated = true,
             Err(Unwritten::Unencodable) => tools.count_unencodable(),
@@ -118,7 +124,7 @@ fn put_name_servers(
     }
     for (place, node) in targets.into_iter().flatten() {
         for ip in addresses(node) {
-            let _ = message.address(Section::Additional, Written::Again(place), ttl, ip);
+            let _ = message.address(Section::Additional, NameParts::Again(place), ttl, ip);
         }
     }
     truncated

@@ -3,7 +3,7 @@
 
 use regex::Regex;
 
-use super::field::{Part, Selected};
+use super::field::{Part, SelectorTarget};
 use super::row::{Row, Value};
 
 /// A resolved expression.
@@ -18,7 +18,7 @@ pub(super) enum Test {
 /// One condition on one field.
 #[derive(Clone, Debug)]
 pub(super) struct Condition {
-    pub(super) selected: Selected,
+    pub(super) selected: SelectorTarget,
     pub(super) comparison: Comparison,
     pub(super) negated: bool,
 }

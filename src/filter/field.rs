@@ -198,7 +198,7 @@ impl Field {
 
 /// What a selector leads to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Selected {
+pub(super) struct SelectorTarget {
     pub(super) field: Field,
     pub(super) part: Part,
     /// Whether a row has several of them, of which any may fulfil a condition.
@@ -217,7 +217,7 @@ pub(super) enum Part {
     KeyPort(Box<str>),
 }
 
-impl Selected {
+impl SelectorTarget {
     /// What `selector` leads to in rows of this kind; `None` if nowhere.
     pub(super) fn find(kind: RowKind, selector: &Selector) -> Option<Self> {
         let lists = kind.columns().iter();

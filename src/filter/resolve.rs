@@ -5,7 +5,7 @@ use std::num::IntErrorKind;
 use regex::Regex;
 
 use super::evaluate::{Comparison, Condition, Test};
-use super::field::{Kind, RowKind, Selected};
+use super::field::{Kind, RowKind, SelectorTarget};
 use super::pattern::compile;
 use super::syntax::{self, Expression, Operator};
 use super::{EXPRESSIONS_MAX, FilterError};
@@ -46,7 +46,7 @@ impl Resolver {
 
     fn condition(&mut self, condition: &syntax::Condition) -> Result<Condition, FilterError> {
         let selector = || condition.selector.dotted();
-        let selected = Selected::find(self.kind, &condition.selector);
+        let selected = SelectorTarget::find(self.kind, &condition.selector);
         let selected = selected.ok_or_else(|| FilterError::Selector {
             selector: selector(),
         })?;

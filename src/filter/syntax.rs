@@ -111,12 +111,12 @@ impl fmt::Display for Condition {
         match &self.operator {
             Operator::Equal(value) => {
                 let sign = if self.negated { "!=" } else { "==" };
-                write!(formatter, "{selector} {sign} {}", Quoted(value))
+                write!(formatter, "{selector} {sign} {}", QuotedText(value))
             }
             Operator::Matches(value) => {
-                write!(formatter, "{selector} {not}matches {}", Quoted(value))
+                write!(formatter, "{selector} {not}matches {}", QuotedText(value))
             }
-            Operator::In(value) => write!(formatter, "{} {not}in {selector}", Quoted(value)),
+            Operator::In(value) => write!(formatter, "{} {not}in {selector}", QuotedText(value)),
             Operator::Empty => write!(formatter, "{selector} is {not}empty"),
         }
     }
@@ -128,7 +128,7 @@ impl fmt::Display for Selector {
             match number {
                 0 => formatter.write_str(part)?,
                 _ if is_word(part) => write!(formatter, ".{part}")?,
-                _ => write!(formatter, "[{}]", Quoted(part))?,
+                _ => write!(formatter, "[{}]", QuotedText(part))?,
             }
         }
         Ok(())
@@ -136,9 +136,9 @@ impl fmt::Display for Selector {
 }
 
 /// A text in double quotes.
-struct Quoted<'a>(&'a str);
+struct QuotedText<'a>(&'a str);
 
-impl fmt::Display for Quoted<'_> {
+impl fmt::Display for QuotedText<'_> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str("\"")?;
         for letter in self.0.chars() {

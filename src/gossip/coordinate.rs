@@ -127,7 +127,7 @@ pub fn write_payload(coordinate: &Coordinate, out: &mut Vec<u8>) {
 
 /// What is known of one other node.
 #[derive(Clone, Debug)]
-struct Known {
+struct PeerSamples {
     coordinate: Coordinate,
     /// The last round trips in seconds, oldest first.
     round_trips: [f64; FILTER_SAMPLES],
@@ -135,7 +135,7 @@ struct Known {
     count: usize,
 }
 
-impl Known {
+impl PeerSamples {
     /// Takes a round trip: the median of the last ones.
     fn median(&mut self, seconds: f64) -> f64 {
         if self.count == FILTER_SAMPLES {
@@ -162,7 +162,7 @@ pub struct Locator {
     samples: [f64; ADJUSTMENT_SAMPLES],
     /// Which of them is replaced next.
     next: usize,
-    known: BTreeMap<Name, Known>,
+    known: BTreeMap<Name, PeerSamples>,
     resets: u64,
     random: StdRng,
 }
@@ -217,7 +217,7 @@ impl Locator {
         if round_trip > ROUND_TRIP_MAX {
             return Err(LocateError::RoundTrip(round_trip));
         }
-        let known = self.known.entry(node.clone()).or_insert(Known {
+        let known = self.known.entry(node.clone()).or_insert(PeerSamples {
             coordinate: other,
             round_trips: [0.0; FILTER_SAMPLES],
             count: 0,
@@ -397,7 +397,7 @@ mod tests {
 
     #[test]
     fn one_slow_round_trip_among_three_does_not_count() {
-        let mut known = Known {
+        let mut known = PeerSamples {
             coordinate: Coordinate::START,
             round_trips: [0.0; FILTER_SAMPLES],
             count: 0,

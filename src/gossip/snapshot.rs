@@ -18,7 +18,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use super::serf::{LamportTime, Memory, Remembered};
+use super::serf::{LamportTime, Memory, SavedState};
 use super::swim::Name;
 
 /// Octets that a file may have before it is written anew, at least.
@@ -42,13 +42,13 @@ pub(crate) struct Snapshot {
 #[derive(Debug)]
 struct Shared {
     /// What has not been written yet.
-    pending: Mutex<Pending>,
+    pending: Mutex<PendingRecords>,
     woken: Notify,
 }
 
 /// The newest of each kind: bounded by the members, however fast they come and go.
 #[derive(Debug, Default)]
-struct Pending {
+struct PendingRecords {
     members: HashMap<Name, Option<SocketAddr>>,
     clocks: Clocks,
     leave: bool,
@@ -67,13 +67,13 @@ pub(crate) struct Store {
     path: PathBuf,
     file: File,
     octets: u64,
-    known: Known,
+    known: FileContent,
     rejoin_after_leave: bool,
 }
 
 /// What a file says.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Known {
+struct FileContent {
     alive: BTreeMap<Name, SocketAddr>,
     clock: LamportTime,
     event_clock: LamportTime,
@@ -114,15 +114,15 @@ impl Store {
             path: path.to_owned(),
             file,
             octets,
-            known: Known::read(&content, rejoin_after_leave),
+            known: FileContent::read(&content, rejoin_after_leave),
             rejoin_after_leave,
         })
     }
 
     /// What is known from before.
-    pub(crate) fn remembered(&self) -> Remembered {
+    pub(crate) fn remembered(&self) -> SavedState {
         let alive = self.known.alive.iter();
-        Remembered {
+        SavedState {
             alive: alive.map(|(name, at)| (Name::clone(name), *at)).collect(),
             clock: self.known.clock,
             event_clock: self.known.event_clock,
@@ -131,7 +131,7 @@ impl Store {
     }
 
     /// Appends what has come, and waits for the disk.
-    fn append(&mut self, pending: Pending) -> io::Result<()> {
+    fn append(&mut self, pending: PendingRecords) -> io::Result<()> {
         let mut lines = String::new();
         self.known
             .take(pending, self.rejoin_after_leave, &mut lines);
@@ -165,7 +165,7 @@ impl Store {
     }
 }
 
-impl Known {
+impl FileContent {
     fn read(content: &[u8], rejoin_after_leave: bool) -> Self {
         let mut known = Self::default();
         for line in content.split(|octet| *octet == b'\n') {
@@ -204,7 +204,7 @@ impl Known {
     }
 
     /// Takes what has come and appends its lines to `lines`.
-    fn take(&mut self, pending: Pending, rejoin_after_leave: bool, lines: &mut String) {
+    fn take(&mut self, pending: PendingRecords, rejoin_after_leave: bool, lines: &mut String) {
         for (name, address) in pending.members {
             if let Some(address) = address {
                 line(lines, "alive", &format_args!("{name} {address}"));
@@ -322,7 +322,7 @@ impl Snapshot {
     }
 
     /// A panic elsewhere does not make it useless.
-    fn lock(&self) -> MutexGuard<'_, Pending> {
+    fn lock(&self) -> MutexGuard<'_, PendingRecords> {
         let pending = &self.shared.pending;
         pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -349,7 +349,7 @@ mod tests {
             fs::write(directory.file(), content).unwrap();
             directory
         }
-        fn remembered(&self, rejoin_after_leave: bool) -> Remembered {
+        fn remembered(&self, rejoin_after_leave: bool) -> SavedState {
             let store = Store::open(&self.file(), rejoin_after_leave);
             store.unwrap().remembered()
         }
@@ -365,8 +365,8 @@ mod tests {
         address.parse().unwrap()
     }
 
-    fn all() -> Pending {
-        Pending {
+    fn all() -> PendingRecords {
+        PendingRecords {
             members: [("a".into(), Some(at("10.0.0.1:8301"))), ("b".into(), None)].into(),
             clocks: Clocks {
                 member: Some(5),
@@ -389,7 +389,7 @@ mod tests {
         let alive = [("b c", "10.0.0.2:7946"), ("d", "[::1]:7946")];
         assert_eq!(
             remembered,
-            Remembered {
+            SavedState {
                 alive: alive
                     .map(|(name, address)| (name.into(), at(address)))
                     .into(),

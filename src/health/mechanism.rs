@@ -200,7 +200,7 @@ impl Mechanism {
     ///
     /// # Errors
     /// The first rule that is broken.
-    pub fn checked(settings: Settings) -> Result<Self, MechanismError> {
+    pub fn validated(settings: Settings) -> Result<Self, MechanismError> {
         let alias = !settings.alias_node.is_empty() || !settings.alias_service.is_empty();
         let runs = settings.runs();
         let (interval, ttl) = (!settings.interval.is_zero(), !settings.ttl.is_zero());
@@ -408,7 +408,7 @@ mod tests {
 
     #[test]
     fn each_rule_has_its_own_error() {
-        let error = |fill: fn(&mut Settings)| Mechanism::checked(settings(fill)).unwrap_err();
+        let error = |fill: fn(&mut Settings)| Mechanism::validated(settings(fill)).unwrap_err();
         assert_eq!(error(|_| ()), MechanismError::NoTtl);
         assert_eq!(error(|s| s.interval = TEN), MechanismError::NoTtl);
         assert_eq!(error(|s| s.http = "x".into()), MechanismError::NoInterval);
@@ -436,7 +436,7 @@ mod tests {
             (s.http, s.tcp, s.interval) = ("http://a/".into(), "a:1".into(), TEN);
         });
         assert_eq!(
-            Mechanism::checked(both).unwrap().check_type(),
+            Mechanism::validated(both).unwrap().check_type(),
             CheckType::Http
         );
     }
@@ -447,7 +447,7 @@ mod tests {
             (s.http, s.grpc, s.interval) = ("http://a/".into(), "a:1".into(), TEN);
         });
         assert_eq!(
-            Mechanism::checked(both).unwrap().check_type(),
+            Mechanism::validated(both).unwrap().check_type(),
             CheckType::Grpc
         );
     }
@@ -457,7 +457,7 @@ mod tests {
         let short = settings(|s| {
             (s.tcp, s.interval) = ("a:1".into(), Duration::from_millis(1));
         });
-        let Ok(Mechanism::Tcp { schedule, .. }) = Mechanism::checked(short) else {
+        let Ok(Mechanism::Tcp { schedule, .. }) = Mechanism::validated(short) else {
             panic!("not a TCP check");
         };
         assert_eq!(schedule.interval, Duration::from_secs(1));
@@ -468,7 +468,7 @@ mod tests {
     fn a_path_alone_is_one_of_the_service() {
         let at = |url: &str, host, port| {
             let http = settings(|s| (s.http, s.interval) = (url.into(), TEN));
-            match Mechanism::checked(http).unwrap().at(host, port) {
+            match Mechanism::validated(http).unwrap().at(host, port) {
                 Some(Mechanism::Http(_, http)) => http.url.to_string(),
                 _ => String::new(),
             }
@@ -488,7 +488,7 @@ mod tests {
             let http = settings(|s| {
                 (s.http, s.interval, s.method) = ("http://a/".into(), TEN, given.into());
             });
-            let Ok(Mechanism::Http(_, http)) = Mechanism::checked(http) else {
+            let Ok(Mechanism::Http(_, http)) = Mechanism::validated(http) else {
                 panic!("not an HTTP check");
             };
             assert_eq!(*http.method, *kept);

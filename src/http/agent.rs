@@ -32,7 +32,7 @@ use super::refusals::Caller;
 use super::routes::Routes;
 
 use super::{
-    Blocked, Shared, agent_about, agent_health, agent_members, agent_metrics, agent_monitor,
+    LongPollGuard, Shared, agent_about, agent_health, agent_members, agent_metrics, agent_monitor,
     agent_reports,
 };
 
@@ -193,7 +193,7 @@ async fn service(
 ) -> Result<Response, ApiError> {
     let seen = query.get_filled("hash");
     let deadline = clock::now() + app.api.wait(&context);
-    let _blocked = seen.map(|_| Blocked::new(&app.counts));
+    let _blocked = seen.map(|_| LongPollGuard::new(&app.counts));
     let mut changed = app.local.services_changed();
     loop {
         // Marked as seen before the state is read, so that no change falls between.
@@ -253,7 +253,7 @@ async fn put_service(
     query: &Query,
     body: ServiceBody,
 ) -> Result<StatusCode, ApiError> {
-    let definition = body.check()?;
+    let definition = body.validate()?;
     // Anything that does not clearly say so keeps the checks.
     let replace = query
         .get("replace-existing-checks")
@@ -347,7 +347,7 @@ async fn register_check(
 }
 
 async fn put_check(app: &Shared, body: CheckBody) -> Result<StatusCode, ApiError> {
-    app.local.register_check(body.check()?).await?;
+    app.local.register_check(body.validate()?).await?;
     Ok(StatusCode::OK)
 }
 

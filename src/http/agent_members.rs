@@ -5,7 +5,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 
 use crate::api::several;
-use crate::gossip::pool::{JoinFailure, Joined, Pool, PoolError, Target};
+use crate::gossip::pool::{JoinFailure, JoinOutcome, Pool, PoolError, Target};
 use crate::gossip::serf::SerfError;
 
 use super::agent_shape::AgentMember;
@@ -66,8 +66,8 @@ async fn join(
     };
     // What was said before this agent came is not for it.
     match pool.join(&[address], true).await {
-        Joined { reached: 0, failed } => Err(not_joined(&failed)),
-        Joined { .. } => Ok(StatusCode::OK),
+        JoinOutcome { reached: 0, failed } => Err(not_joined(&failed)),
+        JoinOutcome { .. } => Ok(StatusCode::OK),
     }
 }
 

@@ -103,8 +103,8 @@ struct Summary {
     gauges: Vec<Gauge>,
     /// Single values in the order in which they came; herald keeps none.
     points: [(); 0],
-    counters: Vec<Sampled>,
-    samples: Vec<Sampled>,
+    counters: Vec<SampleSum>,
+    samples: Vec<SampleSum>,
 }
 
 #[derive(Debug, Serialize)]
@@ -118,7 +118,7 @@ struct Gauge {
 /// A sum of what was counted or measured.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Sampled {
+struct SampleSum {
     name: String,
     /// How many there were; 0 where only their sum is known.
     count: u64,
@@ -148,10 +148,11 @@ impl Summary {
             match family.kind {
                 Kind::Counter => {
                     let counters = family.samples.iter();
-                    let counters = counters.map(|sample| Sampled::counter(family, sample, seconds));
+                    let counters =
+                        counters.map(|sample| SampleSum::counter(family, sample, seconds));
                     summary.counters.extend(counters);
                 }
-                Kind::Histogram => summary.samples.extend(Sampled::times(family, seconds)),
+                Kind::Histogram => summary.samples.extend(SampleSum::times(family, seconds)),
                 Kind::Gauge | Kind::Info | Kind::Unknown => {
                     summary
                         .gauges
@@ -167,7 +168,7 @@ impl Summary {
     }
 }
 
-impl Sampled {
+impl SampleSum {
     /// Each event counts 1, unless it is a sum of amounts, of which no number is known.
     fn counter(family: &Family, sample: &Sample, seconds: f64) -> Self {
         let counts_events = !family.name.ends_with("_seconds");

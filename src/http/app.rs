@@ -54,16 +54,16 @@ pub(crate) struct App {
 pub(crate) type Shared = Arc<App>;
 
 /// Counts a waiting read for as long as it lives, also when its client goes away.
-pub(crate) struct Blocked<'a>(&'a Counts);
+pub(crate) struct LongPollGuard<'a>(&'a Counts);
 
-impl<'a> Blocked<'a> {
+impl<'a> LongPollGuard<'a> {
     pub(crate) fn new(counts: &'a Counts) -> Self {
         counts.blocked.inc();
         Self(counts)
     }
 }
 
-impl Drop for Blocked<'_> {
+impl Drop for LongPollGuard<'_> {
     fn drop(&mut self) {
         self.0.blocked.dec();
     }

@@ -43,7 +43,7 @@ impl Budget {
 ///
 /// # Errors
 /// 413: more than `octets_max` octets.
-pub(crate) fn check_length(
+pub(crate) fn validate_length(
     headers: &HeaderMap,
     octets_max: usize,
     counts: &Counts,

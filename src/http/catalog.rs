@@ -56,7 +56,7 @@ async fn put_entries(
     mut context: RequestContext,
     body: RegistrationDraft,
 ) -> Result<Json<bool>, ApiError> {
-    let (datacenter, registration) = body.check()?;
+    let (datacenter, registration) = body.validate()?;
     context.datacenter = datacenter;
     app.api
         .write(&context, Register::from(registration))
@@ -71,7 +71,7 @@ async fn deregister(
     mut context: RequestContext,
     ApiJson(body): ApiJson<DeregistrationDraft>,
 ) -> Result<Response, ApiError> {
-    let (datacenter, deregistration) = body.check()?;
+    let (datacenter, deregistration) = body.validate()?;
     context.datacenter = datacenter;
     let owner = owner(&app, &context, &deregistration).await;
     app.api

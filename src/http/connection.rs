@@ -47,9 +47,9 @@ impl Phase {
 
     /// A request is being served until the guard, which goes into its answer, is dropped. Its body
     /// may still be on its way: see [`ReceivedBody`].
-    pub(crate) fn serve(self: &Arc<Self>) -> Serving {
+    pub(crate) fn serve(self: &Arc<Self>) -> RequestGuard {
         self.set(RECEIVING);
-        Serving(Arc::clone(self))
+        RequestGuard(Arc::clone(self))
     }
 
     /// The whole request is there.
@@ -71,9 +71,9 @@ impl Phase {
 
 /// Held while a request is served.
 #[derive(Debug)]
-pub(crate) struct Serving(Arc<Phase>);
+pub(crate) struct RequestGuard(Arc<Phase>);
 
-impl Drop for Serving {
+impl Drop for RequestGuard {
     fn drop(&mut self) {
         self.0.set(IDLE);
     }
@@ -142,12 +142,12 @@ impl<B: HttpBody + Unpin> HttpBody for ReceivedBody<B> {
 #[derive(Debug)]
 pub(crate) struct ServedBody {
     body: Body,
-    _serving: Serving,
+    _serving: RequestGuard,
 }
 
 impl ServedBody {
     /// Ties both together.
-    pub(crate) fn new(body: Body, serving: Serving) -> Self {
+    pub(crate) fn new(body: Body, serving: RequestGuard) -> Self {
         Self {
             body,
             _serving: serving,
@@ -186,7 +186,7 @@ pub(crate) struct Deadlines {
 
 /// A stream that fails with `TimedOut` when a deadline passes.
 #[derive(Debug)]
-pub(crate) struct Guarded<S> {
+pub(crate) struct DeadlineStream<S> {
     stream: S,
     phase: Arc<Phase>,
     deadlines: Deadlines,
@@ -201,7 +201,7 @@ pub(crate) struct Guarded<S> {
     expired: Option<Limit>,
 }
 
-impl<S> Guarded<S> {
+impl<S> DeadlineStream<S> {
     /// Guards `stream`; whoever serves it tells `phase` what it does.
     pub(crate) fn new(stream: S, phase: Arc<Phase>, deadlines: Deadlines, counts: Counts) -> Self {
         Self {
@@ -284,7 +284,7 @@ fn sleep(length: Duration) -> Pin<Box<Sleep>> {
     Box::pin(tokio::time::sleep_until(clock::now() + length))
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Guarded<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for DeadlineStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -314,7 +314,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Guarded<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Guarded<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for DeadlineStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -370,7 +370,7 @@ mod tests {
     };
 
     fn guarded() -> (
-        Guarded<tokio::io::DuplexStream>,
+        DeadlineStream<tokio::io::DuplexStream>,
         tokio::io::DuplexStream,
         Arc<Phase>,
     ) {
@@ -378,7 +378,7 @@ mod tests {
         let phase = Arc::new(Phase::new());
         let counts = Counts::new(&Metrics::new());
         (
-            Guarded::new(server, Arc::clone(&phase), DEADLINES, counts),
+            DeadlineStream::new(server, Arc::clone(&phase), DEADLINES, counts),
             client,
             phase,
         )

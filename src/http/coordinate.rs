@@ -113,7 +113,7 @@ async fn update(
     mut context: RequestContext,
     ApiJson(body): ApiJson<LocationDraft>,
 ) -> Result<StatusCode, ApiError> {
-    let (datacenter, location) = body.check()?;
+    let (datacenter, location) = body.validate()?;
     context.datacenter = context.datacenter.or(datacenter);
     app.api.write(&context, Update(location)).await?;
     Ok(StatusCode::OK)
@@ -129,7 +129,7 @@ mod tests {
     fn checked(text: &str) -> Result<Location, (u16, String)> {
         let refused = |error: ApiError| (error.status().as_u16(), error.text().to_owned());
         let body: LocationDraft = decode_body(text.as_bytes()).map_err(refused)?;
-        let checked = body.check().map_err(ApiError::from).map_err(refused)?;
+        let checked = body.validate().map_err(ApiError::from).map_err(refused)?;
         Ok(checked.1)
     }
 

@@ -19,7 +19,7 @@ use super::extract::{Octets, Tail};
 use super::json::Json;
 use super::query::Query;
 use super::routes::Routes;
-use super::{Blocked, Shared, reply};
+use super::{LongPollGuard, Shared, reply};
 
 /// Index of a list without events: clients take 0 for "no index" and would never wait.
 const NO_EVENT: u64 = 1;
@@ -33,7 +33,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Shown<'a> {
+struct EventShape<'a> {
     #[serde(rename = "ID")]
     id: String,
     name: &'a str,
@@ -46,7 +46,7 @@ struct Shown<'a> {
     time: u64,
 }
 
-impl<'a> Shown<'a> {
+impl<'a> EventShape<'a> {
     fn new(event: &'a Event) -> Self {
         Self {
             id: event.id.to_string(),
@@ -80,7 +80,7 @@ async fn fire(
     let event = Event::new(&name, &payload, node, service, tag)?;
     let fired = event.fire(&app.membership()?.lan).await;
     fired.map_err(|error| not_fired(&error))?;
-    Ok(Json(Shown::new(&event)).into_response())
+    Ok(Json(EventShape::new(&event)).into_response())
 }
 
 /// `GET /v1/event/list[?name=]`: the newest events for this agent, the last one last. The index
@@ -97,7 +97,7 @@ async fn list(
     let wanted = query.get_filled("name");
     let deadline = clock::now() + app.api.wait(&context);
     let waits = context.index.is_some_and(|index| index > Index::ZERO);
-    let _blocked = waits.then(|| Blocked::new(&app.counts));
+    let _blocked = waits.then(|| LongPollGuard::new(&app.counts));
     let mut recent = app.events.recent();
     let mut timed_out = false;
     loop {
@@ -122,7 +122,10 @@ async fn list(
             }
             continue;
         }
-        let shown: Vec<_> = shown.into_iter().map(|event| Shown::new(event)).collect();
+        let shown: Vec<_> = shown
+            .into_iter()
+            .map(|event| EventShape::new(event))
+            .collect();
         let mut response = Json(shown).into_response();
         reply::mark_index(response.headers_mut(), index);
         return Ok(response);
@@ -157,7 +160,7 @@ mod tests {
     fn an_event_is_shown_with_every_field_in_the_order_of_the_reference() {
         let mut event = Event::new("dep", b"hello", "p.*", "web", "x").unwrap();
         event.id = "8564f27e-7537-960e-8a71-51df980b6240".parse().unwrap();
-        let text = json::to_vec(&Shown::new(&event)).unwrap();
+        let text = json::to_vec(&EventShape::new(&event)).unwrap();
         assert_eq!(
             String::from_utf8(text).unwrap(),
             "{\"ID\":\"8564f27e-7537-960e-8a71-51df980b6240\",\"Name\":\"dep\",\
@@ -165,7 +168,7 @@ mod tests {
              \"TagFilter\":\"x\",\"Version\":1,\"LTime\":0}"
         );
         let bare = Event::new("dep", b"", "", "", "").unwrap();
-        assert!(Shown::new(&bare).payload.is_none());
+        assert!(EventShape::new(&bare).payload.is_none());
     }
 
     #[test]

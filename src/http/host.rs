@@ -54,7 +54,7 @@ impl Hosts {
             );
             return Err(ApiError::new(StatusCode::FORBIDDEN, text));
         }
-        self.check_page(request, host.as_ref())
+        self.validate_page(request, host.as_ref())
     }
 
     /// Whether nobody else can let `host` resolve to a loopback address.
@@ -72,7 +72,7 @@ impl Hosts {
 
     /// Refuses what a page of another site sends, but for reads, whose answers browsers keep from it.
     /// Programs that are no browsers say nothing of a page.
-    fn check_page<B>(
+    fn validate_page<B>(
         &self,
         request: &Request<B>,
         host: Option<&Authority>,

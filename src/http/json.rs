@@ -49,7 +49,10 @@ pub(crate) fn body_response(body: Vec<u8>) -> Response {
 /// A map key that is no text, or a value whose own serialisation fails.
 pub(crate) fn to_vec<T: Serialize + ?Sized>(value: &T) -> serde_json::Result<Vec<u8>> {
     let mut text = Vec::with_capacity(128);
-    value.serialize(&mut Serializer::with_formatter(&mut text, Escaping))?;
+    value.serialize(&mut Serializer::with_formatter(
+        &mut text,
+        HtmlSafeFormatter,
+    ))?;
     Ok(text)
 }
 
@@ -59,7 +62,7 @@ pub(crate) fn to_vec<T: Serialize + ?Sized>(value: &T) -> serde_json::Result<Vec
 /// As [`to_vec`].
 pub(crate) fn list(items: impl Iterator<Item: Serialize>) -> serde_json::Result<Vec<u8>> {
     let mut text = Vec::with_capacity(128);
-    Serializer::with_formatter(&mut text, Escaping).collect_seq(items)?;
+    Serializer::with_formatter(&mut text, HtmlSafeFormatter).collect_seq(items)?;
     Ok(text)
 }
 
@@ -120,9 +123,9 @@ fn new_line(text: &mut Vec<u8>, depth: usize) {
 }
 
 /// Compact output with HTML escapes.
-struct Escaping;
+struct HtmlSafeFormatter;
 
-impl Formatter for Escaping {
+impl Formatter for HtmlSafeFormatter {
     fn write_string_fragment<W: ?Sized + io::Write>(
         &mut self,
         writer: &mut W,

@@ -8,7 +8,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use serde::Serialize;
 
-use crate::api::{KeyAsking, PoolKeys, RelayFactorError, mistakes, several};
+use crate::api::{KeyQueryOptions, PoolKeys, RelayFactorError, mistakes, several};
 use crate::gossip::keyring::Key;
 use crate::gossip::serf::KeyOperation;
 
@@ -83,7 +83,7 @@ impl KeyBody {
     ///
     /// # Errors
     /// 400: it is none.
-    fn check(&self) -> Result<Vec<u8>, ApiError> {
+    fn validate(&self) -> Result<Vec<u8>, ApiError> {
         match self.text.parse::<Key>() {
             Ok(key) => Ok(key.octets().to_owned()),
             Err(error) => Err(ApiError::bad_request(format!("Bad request: {error}"))),
@@ -95,19 +95,19 @@ impl KeyBody {
 ///
 /// # Errors
 /// 400: they are not a number up to 5 and a truth value.
-fn asking(query: &Query) -> Result<KeyAsking, ApiError> {
+fn asking(query: &Query) -> Result<KeyQueryOptions, ApiError> {
     let relay_factor = match query.get_filled("relay-factor") {
         None => 0,
         Some(text) => relay_factor(text)?,
     };
-    KeyAsking::new(relay_factor, local_only(query)?).map_err(out_of_range)
+    KeyQueryOptions::new(relay_factor, local_only(query)?).map_err(out_of_range)
 }
 
 /// The same for a change, which both pools must take.
 ///
 /// # Errors
 /// 400: also where only the LAN pool is asked for.
-fn asking_for_change(query: &Query) -> Result<KeyAsking, ApiError> {
+fn asking_for_change(query: &Query) -> Result<KeyQueryOptions, ApiError> {
     let asking = asking(query)?;
     if local_only(query)? {
         let text = "Bad request: local-only is only for a list of the keys";
@@ -160,7 +160,7 @@ async fn install(
     query: Query,
     ApiJson(body): ApiJson<KeyBody>,
 ) -> Result<StatusCode, ApiError> {
-    let operation = KeyOperation::Install(body.check()?);
+    let operation = KeyOperation::Install(body.validate()?);
     app.change(&operation, &query).await
 }
 
@@ -173,7 +173,7 @@ async fn make_primary(
     query: Query,
     ApiJson(body): ApiJson<KeyBody>,
 ) -> Result<StatusCode, ApiError> {
-    let operation = KeyOperation::Use(body.check()?);
+    let operation = KeyOperation::Use(body.validate()?);
     app.change(&operation, &query).await
 }
 
@@ -186,7 +186,7 @@ async fn remove(
     query: Query,
     ApiJson(body): ApiJson<KeyBody>,
 ) -> Result<StatusCode, ApiError> {
-    let operation = KeyOperation::Remove(body.check()?);
+    let operation = KeyOperation::Remove(body.validate()?);
     app.change(&operation, &query).await
 }
 
@@ -204,7 +204,7 @@ impl App {
     async fn ask(
         &self,
         operation: &KeyOperation,
-        asking: KeyAsking,
+        asking: KeyQueryOptions,
     ) -> Result<Vec<PoolKeys>, ApiError> {
         if !self.control.description().server {
             let text = "keyring operations must run against a server node";
@@ -281,10 +281,10 @@ mod tests {
             Ok(asking) => Ok(asking),
             Err(error) => Err(error.text().to_owned()),
         };
-        assert_eq!(asking(""), Ok(KeyAsking::default()));
+        assert_eq!(asking(""), Ok(KeyQueryOptions::default()));
         assert_eq!(
             asking("relay-factor=5&local-only=true"),
-            Ok(KeyAsking::new(5, true).unwrap())
+            Ok(KeyQueryOptions::new(5, true).unwrap())
         );
         let range = "Bad request: Invalid relay-factor: Relay factor must be in range: [0, 5]";
         for text in ["relay-factor=6", "relay-factor=-1", "relay-factor=300"] {
@@ -308,7 +308,7 @@ mod tests {
             let body = KeyBody {
                 text: text.to_owned(),
             };
-            body.check().map_err(|error| error.text().to_owned())
+            body.validate().map_err(|error| error.text().to_owned())
         };
         assert_eq!(check("YmJiYmJiYmJiYmJiYmJiYg=="), Ok(vec![b'b'; 16]));
         assert_eq!(

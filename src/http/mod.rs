@@ -68,7 +68,7 @@ mod server;
 mod status;
 mod ui;
 
-use app::{App, Blocked, Shared};
+use app::{App, LongPollGuard, Shared};
 use counts::Counts;
 use routes::{Group, Routes};
 

@@ -4,7 +4,7 @@ use axum::extract::{FromRequestParts, State};
 use axum::http::request::Parts;
 use axum::response::Response;
 
-use super::app::{Blocked, Shared};
+use super::app::{LongPollGuard, Shared};
 use super::error::ApiError;
 use super::extract::{Tail, Token};
 use super::json::{self, Json};
@@ -115,7 +115,7 @@ impl Get {
         let read = app.api.read::<M>(context, request);
         async move {
             let waits = context.index.is_some_and(|index| index > Index::ZERO);
-            let blocked = waits.then(|| Blocked::new(&app.counts));
+            let blocked = waits.then(|| LongPollGuard::new(&app.counts));
             let Some(answer) = app.stopping.run_until_cancelled(read).await else {
                 return Err(ApiError::internal("agent is stopping")
                     .retry()

@@ -243,7 +243,7 @@ mod tests {
 
     fn registered(body: &str) -> Result<Registration, ApiError> {
         let body = decode_body::<RegistrationDraft>(body.as_bytes())?;
-        Ok(body.check().map(|(_, registration)| registration)?)
+        Ok(body.validate().map(|(_, registration)| registration)?)
     }
 
     #[test]
@@ -285,7 +285,7 @@ mod tests {
     fn a_service_goes_before_a_check() {
         let body = r#"{"Node":"n","ServiceID":"s","CheckID":"c"}"#;
         let body = decode_body::<DeregistrationDraft>(body.as_bytes()).unwrap();
-        let (_, deregistration) = body.check().unwrap();
+        let (_, deregistration) = body.validate().unwrap();
         assert!(matches!(deregistration, Deregistration::Service(_, _)));
     }
 
@@ -300,7 +300,7 @@ mod tests {
         #[test]
         fn any_json_deregisters_or_is_refused(body in arbitrary::body(NAMES)) {
             let decoded = decode_body::<DeregistrationDraft>(body.as_bytes());
-            if let Err(error) = decoded.and_then(|body| Ok(body.check()?)) {
+            if let Err(error) = decoded.and_then(|body| Ok(body.validate()?)) {
                 prop_assert_eq!(error.status().as_u16(), 400);
             }
         }

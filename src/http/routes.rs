@@ -158,9 +158,9 @@ async fn around(
     };
     let zip = accepts_gzip(request.headers());
     let mut pretty = app.control.description().development;
-    let checked = body::check_length(request.headers(), app.bounds.octets_max, &app.counts)
+    let checked = body::validate_length(request.headers(), app.bounds.octets_max, &app.counts)
         .and_then(|()| Query::parse(request.uri().query().unwrap_or_default()))
-        .and_then(|query| check_namespace(&query, request.headers()).map(|()| query))
+        .and_then(|query| validate_namespace(&query, request.headers()).map(|()| query))
         .and_then(|query| authorize(&app, guard, &request, &query).map(|()| query))
         .and_then(|query| Ok((query, tail?.to_owned())));
     let response = match checked {
@@ -202,7 +202,7 @@ fn authorize(
 
 /// Namespaces other than the default one do not exist; the header is not accepted at all. Neither is
 /// a partition.
-fn check_namespace(query: &Query, headers: &HeaderMap) -> Result<(), ApiError> {
+fn validate_namespace(query: &Query, headers: &HeaderMap) -> Result<(), ApiError> {
     let is_given = |key: &&&str| query.get_filled(key).is_some();
     let names_other = |key: &&str| query.get_filled(key).is_some_and(|name| name != "default");
     let (wrong, what) = if let Some(key) = ["ns", "namespace"].iter().find(|key| names_other(key)) {

@@ -28,7 +28,7 @@ use crate::clients::{self, Clients, Full};
 use crate::task::Tasks;
 
 use super::body;
-use super::connection::{Deadlines, Guarded, Phase, ReceivedBody, ServedBody, linger};
+use super::connection::{DeadlineStream, Deadlines, Phase, ReceivedBody, ServedBody, linger};
 use super::counts::{self, Counts, Limit};
 use super::error::ApiError;
 use super::extract::Client;
@@ -164,7 +164,7 @@ impl Server {
         let mut builder = http1::Builder::new();
         builder
             .timer(TokioTimer::new())
-            // `Guarded` has the deadlines. This one only makes hyper read again after an answer,
+            // `DeadlineStream` has the deadlines. This one only makes hyper read again after an answer,
             // which starts the idle time there.
             .header_read_timeout(self.config.idle_deadline + self.config.header_deadline)
             .max_headers(self.config.header_fields_max)
@@ -201,7 +201,8 @@ impl Place {
             header: server.config.header_deadline,
             write: server.config.write_deadline,
         };
-        let guarded = Guarded::new(stream, Arc::clone(&phase), deadlines, server.counts.clone());
+        let guarded =
+            DeadlineStream::new(stream, Arc::clone(&phase), deadlines, server.counts.clone());
         let service = service_fn(|request: Request<Incoming>| {
             let serving = phase.serve();
             let request = request.map(|body| ReceivedBody::new(body, Arc::clone(&phase)));

@@ -93,7 +93,7 @@ impl Default for SyncConfig {
 }
 
 impl Config {
-    pub(super) fn check(&self) -> Result<(), StartError> {
+    pub(super) fn validate(&self) -> Result<(), StartError> {
         for (what, count) in [
             ("most runs of checks in flight", self.limits.runs_max),
             (

@@ -100,7 +100,7 @@ pub enum DraftError {
     #[error("Invalid check: {0}")]
     Mechanism(#[from] MechanismError),
     /// An HTTP check asks for something that no request can be sent to, and would be critical for
-    /// ever. Only [`CheckDefinition::check_url`] says so.
+    /// ever. Only [`CheckDefinition::validate_url`] says so.
     #[error("Invalid check: HTTP must begin with http:// or https://, as in {example:?}")]
     Url {
         /// What was probably meant, without a password.
@@ -118,11 +118,11 @@ pub enum DraftError {
 }
 
 impl ServiceDraft {
-    /// Checks what the fields mean. A check of which nothing is said is no check.
+    /// Checks what the fields mean. Empty check objects are ignored.
     ///
     /// # Errors
     /// [`DraftError`].
-    pub fn check(self) -> Result<ServiceDefinition, DraftError> {
+    pub fn validate(self) -> Result<ServiceDefinition, DraftError> {
         if self.name.is_empty() {
             return Err(DraftError::ServiceName);
         }
@@ -135,7 +135,7 @@ impl ServiceDraft {
             .checks
             .into_iter()
             .filter(|check| *check != CheckDraft::default())
-            .map(CheckDraft::check_of_service)
+            .map(CheckDraft::validate_of_service)
             .collect::<Result<_, _>>()?;
         let id = match self.id.as_str() {
             "" => &self.name,
@@ -143,7 +143,7 @@ impl ServiceDraft {
         };
         let weights = match self.weights {
             None => Weights::default(),
-            Some((passing, warning)) => Weights::checked(passing, warning)?,
+            Some((passing, warning)) => Weights::validated(passing, warning)?,
         };
         let tagged = self.tagged_addresses.into_iter();
         let tagged: TaggedAddresses = tagged
@@ -155,7 +155,7 @@ impl ServiceDraft {
             tags: self.tags.into_iter().map(Into::into).collect(),
             address: self.address,
             port: self.port,
-            meta: Meta::checked_of_service(self.meta)?,
+            meta: Meta::validated_of_service(self.meta)?,
             weights,
             enable_tag_override: self.enable_tag_override,
             // None are shown as an absent field.
@@ -171,7 +171,7 @@ impl CheckDraft {
     ///
     /// # Errors
     /// [`DraftError`].
-    pub fn check(self) -> Result<CheckDefinition, DraftError> {
+    pub fn validate(self) -> Result<CheckDefinition, DraftError> {
         if self.name.is_empty() {
             return Err(DraftError::CheckName);
         }
@@ -187,7 +187,7 @@ impl CheckDraft {
     ///
     /// # Errors
     /// [`DraftError`].
-    pub fn check_of_service(self) -> Result<CheckDefinition, DraftError> {
+    pub fn validate_of_service(self) -> Result<CheckDefinition, DraftError> {
         self.into_definition(&DraftError::StatusOfService)
     }
 
@@ -199,7 +199,7 @@ impl CheckDraft {
                 Err(_) => return Err(bad_status.clone()),
             },
         };
-        let mechanism = Mechanism::checked(self.settings)?;
+        let mechanism = Mechanism::validated(self.settings)?;
         let reap_after = Some(self.deregister_after).filter(|after| !after.is_zero());
         Ok(CheckDefinition {
             id: parse_filled::<CheckId>(&self.id)?,
@@ -222,16 +222,16 @@ impl CheckDefinition {
     ///
     /// # Errors
     /// [`DraftError::Url`].
-    pub fn check_url(&self) -> Result<(), DraftError> {
+    pub fn validate_url(&self) -> Result<(), DraftError> {
         match &self.mechanism {
-            Mechanism::Http(_, http) => check_url(&http.url),
+            Mechanism::Http(_, http) => validate_url(&http.url),
             _ => Ok(()),
         }
     }
 }
 
 /// Refuses what is neither a URL for HTTP nor a path of the service itself.
-fn check_url(url: &str) -> Result<(), DraftError> {
+fn validate_url(url: &str) -> Result<(), DraftError> {
     let url = url.trim_start();
     let scheme = url.split_once(':').map(|(scheme, _)| scheme);
     let is_http = |scheme: &str| {

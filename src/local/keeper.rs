@@ -21,7 +21,7 @@ use crate::metrics::Metrics;
 use super::Shared;
 use super::core::Core;
 use super::error::{ChangeError, KeepError};
-use super::kept::{FileError, Kept, Record};
+use super::kept::{FileError, LocalFiles, Record};
 
 /// Most changes that wait for the disk.
 pub(super) const WAITING_MAX: usize = 4_096;
@@ -39,20 +39,20 @@ pub(super) trait Change: Send {
 }
 
 /// The result of a change, with the generation that the catalog is to be told.
-type Told<T, E> = Result<(T, Option<u64>), ChangeError<E>>;
+type ChangeOutcome<T, E> = Result<(T, Option<u64>), ChangeError<E>>;
 
-struct Asked<P, A, T, E> {
+struct ChangeRequest<P, A, T, E> {
     plan: Option<P>,
     apply: A,
     refused: Option<E>,
-    tell: oneshot::Sender<Told<T, E>>,
+    tell: oneshot::Sender<ChangeOutcome<T, E>>,
 }
 
 /// A change, and where its result will be told. `plan` must refuse what `apply` would.
 pub(super) fn change<P, A, T, E>(
     plan: P,
     apply: A,
-) -> (Box<dyn Change>, oneshot::Receiver<Told<T, E>>)
+) -> (Box<dyn Change>, oneshot::Receiver<ChangeOutcome<T, E>>)
 where
     P: FnOnce(&Core) -> Result<Vec<Record>, E> + Send + 'static,
     A: FnOnce(&mut Core, Instant) -> Result<T, E> + Send + 'static,
@@ -60,7 +60,7 @@ where
     E: Send + 'static,
 {
     let (tell, told) = oneshot::channel();
-    let asked = Asked {
+    let asked = ChangeRequest {
         plan: Some(plan),
         apply,
         refused: None,
@@ -69,7 +69,7 @@ where
     (Box::new(asked), told)
 }
 
-impl<P, A, T, E> Change for Asked<P, A, T, E>
+impl<P, A, T, E> Change for ChangeRequest<P, A, T, E>
 where
     P: FnOnce(&Core) -> Result<Vec<Record>, E> + Send,
     A: FnOnce(&mut Core, Instant) -> Result<T, E> + Send,
@@ -124,14 +124,14 @@ impl Counts {
 #[derive(Debug)]
 pub(super) struct Keeper {
     shared: Arc<Shared>,
-    kept: Arc<Mutex<Kept>>,
+    kept: Arc<Mutex<LocalFiles>>,
     counts: Counts,
     /// Whether the log says that checks cannot be written.
     failing: bool,
 }
 
 impl Keeper {
-    pub(super) fn new(shared: Arc<Shared>, kept: Kept, counts: Counts) -> Self {
+    pub(super) fn new(shared: Arc<Shared>, kept: LocalFiles, counts: Counts) -> Self {
         Self {
             shared,
             kept: Arc::new(Mutex::new(kept)),
@@ -265,7 +265,7 @@ impl Keeper {
     /// Waits for the disk on a thread that may.
     async fn write(
         &self,
-        write: impl FnOnce(&mut Kept) -> Result<(), FileError> + Send + 'static,
+        write: impl FnOnce(&mut LocalFiles) -> Result<(), FileError> + Send + 'static,
     ) -> Result<(), String> {
         let kept = Arc::clone(&self.kept);
         let written = tokio::task::spawn_blocking(move || {

@@ -59,7 +59,7 @@ pub use self::error::{
 pub use self::files::{FileDefinitions, FilesError, Placed};
 use self::gauges::Gauges;
 pub use self::kept::{FileError, OpenError, Storage};
-use self::kept::{Kept, Record};
+use self::kept::{LocalFiles, Record};
 pub use self::node::node_entry;
 pub use self::state::{Health, LocalCheck, LocalState};
 pub use self::sync::NodeCount;
@@ -140,7 +140,7 @@ pub fn start_on(
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Result<Local, StartError> {
-    config.check()?;
+    config.validate()?;
     let shared = Arc::new(Shared {
         core: Mutex::new(Core::new(
             config.limits.clone(),
@@ -209,7 +209,7 @@ pub fn validate(config: &Config, definitions: &FileDefinitions) -> Result<(), Fi
 /// Takes up what was kept, and goes on keeping it.
 fn start_keeper(
     shared: &Arc<Shared>,
-    (kept, found): (Kept, kept::Found),
+    (kept, found): (LocalFiles, kept::DiskContent),
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> mpsc::Sender<Box<dyn keeper::Change>> {

@@ -10,7 +10,7 @@ use crate::types::{CheckId, ServiceId};
 /// **Invariant**: at most `length_max` ids. Beyond that only the wish for a full comparison is
 /// kept, which finds the same differences.
 #[derive(Debug)]
-pub(super) struct Pending {
+pub(super) struct DirtyEntries {
     pub(super) node: bool,
     pub(super) services: BTreeSet<ServiceId>,
     pub(super) checks: BTreeSet<CheckId>,
@@ -18,7 +18,7 @@ pub(super) struct Pending {
     length_max: usize,
 }
 
-impl Pending {
+impl DirtyEntries {
     pub(super) fn new(length_max: usize) -> Self {
         Self {
             node: false,
@@ -81,7 +81,7 @@ mod tests {
 
     #[test]
     fn past_the_bound_only_a_comparison_is_wished_for() {
-        let mut pending = Pending::new(2);
+        let mut pending = DirtyEntries::new(2);
         pending.service("a".parse().unwrap());
         pending.check("b".parse().unwrap());
         assert!(!pending.compare);

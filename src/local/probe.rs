@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::api::{Api, Excerpt};
-use crate::health::{Followed, FollowedCheck, Mechanism, Probe};
+use crate::health::{AliasTarget, FollowedCheck, Mechanism, Probe};
 use crate::types::{Check, CheckId, Consistency, NodeName, RequestContext, ServiceId};
 
 use super::Shared;
@@ -17,7 +17,7 @@ pub(super) struct AliasProbe {
 }
 
 impl Probe for AliasProbe {
-    async fn look(&self, node: &str, service: &str) -> Result<Followed, String> {
+    async fn look(&self, node: &str, service: &str) -> Result<AliasTarget, String> {
         let own = &self.shared.node_name;
         if node.is_empty() || node.eq_ignore_ascii_case(own.as_str()) {
             return Ok(self.look_here(&self.shared.published.load(), service));
@@ -27,10 +27,10 @@ impl Probe for AliasProbe {
 }
 
 impl AliasProbe {
-    fn look_here(&self, state: &LocalState, service: &str) -> Followed {
+    fn look_here(&self, state: &LocalState, service: &str) -> AliasTarget {
         let unknown = || {
             let node = &self.shared.node_name;
-            Followed::Unknown(format!(
+            AliasTarget::Unknown(format!(
                 "Service {service} is not registered on node {node}"
             ))
         };
@@ -47,11 +47,11 @@ impl AliasProbe {
             let alias = matches!(local.definition.mechanism, Mechanism::Alias { .. });
             local.check.id != self.id && !(alias && local.check.service_id.is_none())
         });
-        Followed::Known(others.map(|local| follow(&local.check)).collect())
+        AliasTarget::Known(others.map(|local| follow(&local.check)).collect())
     }
 
-    async fn look_there(&self, node: &str, service: &str) -> Result<Followed, String> {
-        let unknown = |what: String| Ok(Followed::Unknown(what));
+    async fn look_there(&self, node: &str, service: &str) -> Result<AliasTarget, String> {
+        let unknown = |what: String| Ok(AliasTarget::Unknown(what));
         let Ok(name) = node.parse::<NodeName>() else {
             return unknown(format!("{node:?} is no name of a node"));
         };
@@ -66,7 +66,7 @@ impl AliasProbe {
         };
         let of_node = entry.node_checks();
         if service.is_empty() {
-            return Ok(Followed::Known(
+            return Ok(AliasTarget::Known(
                 of_node.map(|found| follow(&found.check)).collect(),
             ));
         }
@@ -77,7 +77,7 @@ impl AliasProbe {
             ));
         };
         let checks = instance.checks.iter().chain(of_node);
-        Ok(Followed::Known(
+        Ok(AliasTarget::Known(
             checks.map(|found| follow(&found.check)).collect(),
         ))
     }

@@ -97,7 +97,7 @@ impl Runs {
             let place = take_place(own).await;
             let start = self.next(weight).await;
             let places = (place, take_place(all).await);
-            let landing = Landing::new(self, &start);
+            let landing = RunGuard::new(self, &start);
             let runs = self.clone();
             self.tasks.spawn(async move {
                 runs.carry_out(start, landing).await;
@@ -126,7 +126,7 @@ impl Runs {
         definition.mechanism.at(&address.to_string(), service.port)
     }
 
-    async fn carry_out(&self, start: Start, mut landing: Landing) {
+    async fn carry_out(&self, start: Start, mut landing: RunGuard) {
         let Start {
             turn,
             definition,
@@ -156,7 +156,7 @@ async fn take_place(semaphore: &Arc<Semaphore>) -> OwnedSemaphorePermit {
 }
 
 /// Hands the result of a run to the core when it goes, whatever became of the run.
-struct Landing {
+struct RunGuard {
     shared: Arc<Shared>,
     counts: Counts,
     id: CheckId,
@@ -165,7 +165,7 @@ struct Landing {
     report: Option<Report>,
 }
 
-impl Landing {
+impl RunGuard {
     fn new(runs: &Runs, start: &Start) -> Self {
         runs.counts.in_flight.inc();
         Self {
@@ -179,7 +179,7 @@ impl Landing {
     }
 }
 
-impl Drop for Landing {
+impl Drop for RunGuard {
     fn drop(&mut self) {
         self.counts.in_flight.dec();
         let report = self.report.take();

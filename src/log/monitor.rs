@@ -46,11 +46,11 @@ struct Shared {
 struct Queue {
     level: Level,
     format: Format,
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<LineQueue>,
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct LineQueue {
     lines: String,
     /// Lines that there was no room for behind these.
     lost: u64,

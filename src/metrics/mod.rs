@@ -110,7 +110,7 @@ impl Metrics {
         F: Fn() -> [(&'static str, f64); N] + Send + Sync + 'static,
     {
         let name = self.shared.naming.full(name);
-        self.add(name, help, shown::Labelled::new(label, read));
+        self.add(name, help, shown::GaugeFamily::new(label, read));
     }
 
     /// Shows a gauge under exactly this name: one that means the same in every program.

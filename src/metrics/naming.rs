@@ -68,7 +68,7 @@ impl Naming {
     ///
     /// # Errors
     /// [`NamingError`].
-    pub fn check_prefix(text: &str) -> Result<String, NamingError> {
+    pub fn validate_prefix(text: &str) -> Result<String, NamingError> {
         let first = text.chars().next().ok_or(NamingError::Empty)?;
         if text.len() > OCTETS_MAX {
             let octets = text.len();
@@ -109,7 +109,7 @@ impl FromStr for Rule {
                 return Err(NamingError::Sign { text });
             }
         };
-        let start = Naming::check_prefix(start)?;
+        let start = Naming::validate_prefix(start)?;
         Ok(Self { show, start })
     }
 }
@@ -159,10 +159,10 @@ mod tests {
         );
         assert_eq!(error("+"), "a prefix must not be empty");
         assert!(error("-a b").contains("\"a b\" must consist of"));
-        assert!(Naming::check_prefix("9a").is_err());
-        assert_eq!(Naming::check_prefix("a.b").unwrap(), "a_b");
+        assert!(Naming::validate_prefix("9a").is_err());
+        assert_eq!(Naming::validate_prefix("a.b").unwrap(), "a_b");
         let long = "a".repeat(129);
-        let error = Naming::check_prefix(&long).unwrap_err().to_string();
+        let error = Naming::validate_prefix(&long).unwrap_err().to_string();
         assert_eq!(error, "prefix has 129 octets, at most 128 are allowed");
     }
 }

@@ -46,25 +46,25 @@ impl<F: Fn() -> f64> EncodeMetric for Single<F> {
 }
 
 /// Several gauges of one name, each with another value of one label.
-pub(super) struct Labelled<F> {
+pub(super) struct GaugeFamily<F> {
     label: &'static str,
     read: F,
 }
 
-impl<F> Labelled<F> {
+impl<F> GaugeFamily<F> {
     /// What `read` computes, told apart by `label`.
     pub(super) fn new(label: &'static str, read: F) -> Self {
         Self { label, read }
     }
 }
 
-impl<F> fmt::Debug for Labelled<F> {
+impl<F> fmt::Debug for GaugeFamily<F> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "Labelled({})", self.label)
     }
 }
 
-impl<F, const N: usize> EncodeMetric for Labelled<F>
+impl<F, const N: usize> EncodeMetric for GaugeFamily<F>
 where
     F: Fn() -> [(&'static str, f64); N],
 {

@@ -2,10 +2,10 @@
 //!
 //! Owns the log and its disk (`log_store`), snapshots, what servers say to each other on 8300
 //! (`network`), who leads, and how a command gets from any server into the log (`proposer`). What
-//! commands mean is the catalog's; who is a server is decided by `leader`.
+//! commands mean is the catalog's; who is a server is committed by `leader`.
 //!
 //! **Invariant**: acknowledged means durable on a majority and applied here.
-//! **Invariant**: the consensus library is named in this module only.
+//! **Invariant**: openraft is named in this module only.
 
 mod log_store;
 mod network;
@@ -44,7 +44,7 @@ pub use node::Storage;
 pub use proposer::{Bounds, ProposeError};
 pub use recover::{RecoverError, StoppedServer};
 pub use status::{Role, Server, Status};
-pub use types::{Contact, Identity, Peer, ServerId, Standing};
+pub use types::{ClusterRelation, Contact, Identity, Peer, ServerId};
 
 /// When the log is made shorter. A snapshot is also made after 64 MiB of commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -189,7 +189,7 @@ impl std::fmt::Debug for Raft {
 }
 
 /// Starts Raft around the catalog's one writer, on what the server has kept. Once this returns, the
-/// log is applied up to where it was known to be decided.
+/// log is applied up to where it was known to be committed.
 ///
 /// # Errors
 /// [`StartError`].
@@ -369,7 +369,7 @@ impl Raft {
         self.node.core.asks.identify(id, address).await
     }
 
-    /// Changes who the servers are; returns once that is decided. A learner that is added need not
+    /// Changes who the servers are; returns once that is committed. A learner that is added need not
     /// have caught up yet.
     ///
     /// # Errors

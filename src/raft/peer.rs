@@ -12,18 +12,18 @@ use openraft::raft::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::rpc::Pending;
+use crate::rpc::BoxFuture;
 use crate::store::Outcome;
 use crate::types::{Consistency, Index};
 
-use super::snapshots::{Image, Incoming};
+use super::snapshots::{Image, PartialSnapshot};
 use super::types::{Peer, ServerId, Types};
 use super::{FreshError, Identity, ProposeError};
 
 /// A failure of the node itself, as text: it has stopped, or its storage failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub(super) struct Failed(pub(super) String);
+pub(super) struct NodeFailure(pub(super) String);
 
 /// The newest numbers that a server has.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -45,25 +45,25 @@ pub(super) struct Introduction {
 
 /// The answers of one server.
 pub(super) trait Answers: Send + Sync + 'static {
-    /// Entries of the leader, or its sign of life.
+    /// Entries of the leader, or its heartbeat.
     fn append(
         &self,
         request: AppendEntriesRequest<Types>,
-    ) -> Pending<'_, Result<AppendEntriesResponse<Types>, Failed>>;
+    ) -> BoxFuture<'_, Result<AppendEntriesResponse<Types>, NodeFailure>>;
 
     /// A candidate asks for this server's vote; with `before`, whether it would get it (pre-vote).
     fn vote(
         &self,
         request: VoteRequest<Types>,
         before: bool,
-    ) -> Pending<'_, Result<VoteResponse<Types>, Failed>>;
+    ) -> BoxFuture<'_, Result<VoteResponse<Types>, NodeFailure>>;
 
     /// Where the octets of a snapshot that server `from` sends are to be kept until it is whole. If
     /// that leads, as far as this server knows, an unfinished one of somebody else makes room.
     ///
     /// # Errors
     /// There is no room, or one is being received already.
-    fn incoming(&self, from: ServerId) -> Result<Incoming, Failed>;
+    fn incoming(&self, from: ServerId) -> Result<PartialSnapshot, NodeFailure>;
 
     /// A snapshot of the leader has arrived whole.
     fn install(
@@ -71,19 +71,19 @@ pub(super) trait Answers: Send + Sync + 'static {
         vote: VoteOf<Types>,
         meta: SnapshotMetaOf<Types>,
         image: Image,
-    ) -> Pending<'_, Result<SnapshotResponse<Types>, Failed>>;
+    ) -> BoxFuture<'_, Result<SnapshotResponse<Types>, NodeFailure>>;
 
     /// The leader gives its place to another server.
     fn transfer(
         &self,
         request: TransferLeaderRequest<Types>,
-    ) -> Pending<'_, Result<TransferLeaderResponse<Types>, Failed>>;
+    ) -> BoxFuture<'_, Result<TransferLeaderResponse<Types>, NodeFailure>>;
 
     /// A follower forwards commands in their stored form, in this order. One result each.
-    fn propose(&self, commands: Vec<Bytes>) -> Pending<'_, Vec<Result<Outcome, ProposeError>>>;
+    fn propose(&self, commands: Vec<Bytes>) -> BoxFuture<'_, Vec<Result<Outcome, ProposeError>>>;
 
     /// A follower asks for the position that a read must have seen.
-    fn read_index(&self, consistency: Consistency) -> Pending<'_, Result<Index, FreshError>>;
+    fn read_index(&self, consistency: Consistency) -> BoxFuture<'_, Result<Index, FreshError>>;
 
     /// The cluster that this server is in; `None` before it has entered one.
     fn cluster(&self) -> Option<u128>;
@@ -92,7 +92,7 @@ pub(super) trait Answers: Send + Sync + 'static {
     ///
     /// # Errors
     /// It is in another one, or cannot keep that.
-    fn enter(&self, cluster: u128) -> Pending<'_, Result<(), Failed>>;
+    fn enter(&self, cluster: u128) -> BoxFuture<'_, Result<(), NodeFailure>>;
 
     /// Whether this server has a log, so that it is a part of a cluster already. A vote that it has
     /// given makes it none.
@@ -128,7 +128,7 @@ pub(super) trait Asks: Send + Sync + 'static {
         leader: ServerId,
         address: SocketAddr,
         commands: Vec<Bytes>,
-    ) -> Pending<'_, Result<Vec<Result<Outcome, ProposeError>>, AskError>>;
+    ) -> BoxFuture<'_, Result<Vec<Result<Outcome, ProposeError>>, AskError>>;
 
     /// Asks for the position that a read must have seen.
     fn read_index(
@@ -136,11 +136,11 @@ pub(super) trait Asks: Send + Sync + 'static {
         leader: ServerId,
         address: SocketAddr,
         consistency: Consistency,
-    ) -> Pending<'_, Result<Result<Index, FreshError>, AskError>>;
+    ) -> BoxFuture<'_, Result<Result<Index, FreshError>, AskError>>;
 
     /// Whether the server there is in a cluster.
-    fn is_in_cluster(&self, address: SocketAddr) -> Pending<'_, io::Result<bool>>;
+    fn is_in_cluster(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<bool>>;
 
     /// Calls server `id` there and asks who it is, without telling it of this server's cluster.
-    fn identify(&self, id: ServerId, address: SocketAddr) -> Pending<'_, io::Result<Identity>>;
+    fn identify(&self, id: ServerId, address: SocketAddr) -> BoxFuture<'_, io::Result<Identity>>;
 }

@@ -3,7 +3,7 @@
 //!
 //! One server goes on alone with what it has, as a cluster with a new id; the others enter it as new.
 //! Keeping more would save nothing: of the logs that are left, the one that ends in the greatest term,
-//! and there at the greatest position, has every decided entry that any of them has. And it would not
+//! and there at the greatest position, has every committed entry that any of them has. And it would not
 //! be safe: each log would end in an entry that was added by hand, by which Raft could not tell which
 //! of them lacks something.
 //! **Invariant**: a server with its old log is refused by the new cluster, as it refuses that one, so

@@ -19,12 +19,12 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
 
-use crate::rpc::Pending;
+use crate::rpc::BoxFuture;
 use crate::store::Outcome;
 use crate::types::{Consistency, Index};
 
 use super::node::Node;
-use super::peer::{Answers, AskError, Asks, Failed};
+use super::peer::{Answers, AskError, Asks, NodeFailure};
 use super::snapshots::Image;
 use super::types::{Peer, ServerId, Types};
 use super::{FreshError, Identity, ProposeError};
@@ -176,7 +176,7 @@ impl Connection {
 
     async fn answered<T>(
         &self,
-        ask: impl AsyncFnOnce(Arc<Node>) -> Result<T, Failed>,
+        ask: impl AsyncFnOnce(Arc<Node>) -> Result<T, NodeFailure>,
     ) -> Result<T, RPCError<Types>> {
         let answer = self.call(ask).await;
         let answer = answer.and_then(|answer| answer.map_err(|failed| Lost::Failed(failed.0)));
@@ -244,7 +244,7 @@ impl RaftNetworkV2<Types> for Connection {
         let network = self.network.clone();
         let sent = self.answered(async move |node| {
             let copied = copy(&node, vote.leader_id.node_id, &snapshot.snapshot);
-            let image = copied.map_err(|error| Failed(error.to_string()))?;
+            let image = copied.map_err(|error| NodeFailure(error.to_string()))?;
             let answer = node.install(vote, snapshot.meta, image).await?;
             network.state().snapshots += 1;
             Ok(answer)
@@ -275,7 +275,7 @@ impl Asks for Connection {
         leader: ServerId,
         _: SocketAddr,
         commands: Vec<Bytes>,
-    ) -> Pending<'_, Result<Vec<Result<Outcome, ProposeError>>, AskError>> {
+    ) -> BoxFuture<'_, Result<Vec<Result<Outcome, ProposeError>>, AskError>> {
         Box::pin(async move {
             let connection = self.towards(leader);
             connection
@@ -289,7 +289,7 @@ impl Asks for Connection {
         leader: ServerId,
         _: SocketAddr,
         consistency: Consistency,
-    ) -> Pending<'_, Result<Result<Index, FreshError>, AskError>> {
+    ) -> BoxFuture<'_, Result<Result<Index, FreshError>, AskError>> {
         Box::pin(async move {
             let connection = self.towards(leader);
             connection
@@ -298,11 +298,11 @@ impl Asks for Connection {
         })
     }
 
-    fn is_in_cluster(&self, _: SocketAddr) -> Pending<'_, io::Result<bool>> {
+    fn is_in_cluster(&self, _: SocketAddr) -> BoxFuture<'_, io::Result<bool>> {
         Box::pin(async { Err(io::Error::other("there are no addresses here")) })
     }
 
-    fn identify(&self, _: ServerId, _: SocketAddr) -> Pending<'_, io::Result<Identity>> {
+    fn identify(&self, _: ServerId, _: SocketAddr) -> BoxFuture<'_, io::Result<Identity>> {
         Box::pin(async { Err(io::Error::other("there are no addresses here")) })
     }
 }

@@ -57,7 +57,7 @@ pub struct Status {
     pub lacking: bool,
     /// Newest position in the log.
     pub last_log: Index,
-    /// Position up to which the log is decided, as far as this server knows.
+    /// Position up to which the log is committed, as far as this server knows.
     pub committed: Index,
     /// Position up to which it is applied here.
     pub applied: Index,
@@ -80,7 +80,7 @@ impl Status {
 
     /// Whether there is a state of the catalog here that the cluster had, on the server `own`. A new
     /// server lacks what others have until it has caught up. A voter has; a learner has once
-    /// everything is applied that it knows to be decided.
+    /// everything is applied that it knows to be committed.
     pub fn has_state(&self, own: ServerId) -> bool {
         let in_cluster =
             |server: &Server| server.id == own && (server.voter || self.applied >= self.committed);

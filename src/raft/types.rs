@@ -1,4 +1,4 @@
-//! What the consensus library is told of herald: who a server is, and what an entry of the log
+//! What openraft is told of herald: who a server is, and what an entry of the log
 //! carries.
 
 use std::fmt;
@@ -68,14 +68,14 @@ pub struct Identity {
     /// Its name, and where it takes connections.
     pub peer: Peer,
     /// How it stands to the cluster of this server.
-    pub standing: Standing,
+    pub standing: ClusterRelation,
     /// Whether it is about to leave its cluster for good.
     pub leaving: bool,
 }
 
 /// How another server stands to the cluster of this one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum ClusterRelation {
     /// It has proven that it is in the same cluster. Only then the rest of what it says is proven.
     Proven,
     /// It is in no cluster.

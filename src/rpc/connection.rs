@@ -1,7 +1,7 @@
 //! One connection: its first octet, and what serves the rest of it.
 //!
 //! **Invariant**: what a connection is for is known in bounded time, or it is closed and counted.
-//! **Invariant**: each stream has a task, which ends with the stream and with its session.
+//! **Invariant**: each stream has a task, which ends with the stream and with its mux.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use super::codec::Budget;
 use super::counts::{Counts, Refusal};
 use super::listener::{ConnectionHandler, Octets};
 use super::serve::{Calls, Carrier, Source};
-use super::shares::{Held, Share, Shares};
+use super::shares::{Reservation, Share, Shares};
 use super::{octet, snapshot, yamux};
 use crate::clock;
 use crate::task::Tasks;
@@ -26,18 +26,18 @@ use crate::tls::Tls;
 pub(super) struct Server {
     pub(super) calls: Calls,
     pub(super) raft: Option<Arc<dyn ConnectionHandler>>,
-    /// Told where the session of an agent, or the connection of a server, has ended.
+    /// Told where the mux of an agent, or the connection of a server, has ended.
     pub(super) ended: broadcast::Sender<IpAddr>,
     pub(super) counts: Counts,
     pub(super) tls: Option<Tls>,
     pub(super) tls_only: bool,
     pub(super) handshake_timeout: Duration,
-    pub(super) session: yamux::Settings,
+    pub(super) mux: yamux::Settings,
     /// Memory for requests, over all connections.
     pub(super) requests: Shares,
     /// Memory for answers.
     pub(super) answers: Shares,
-    /// Streams that may be open over all sessions.
+    /// Streams that may be open over all muxes.
     pub(super) streams: Shares,
     pub(super) tasks: Tasks,
     /// Whether subscriptions have been spoken of: once is enough.
@@ -123,9 +123,9 @@ impl Server {
                 let (source, carrier) = (self.source(peer, verified), Carrier::Connection);
                 self.calls.serve(connection, &source, carrier).await;
             }
-            octet::SESSION => {
+            octet::MUX => {
                 self.counts.accepted("session");
-                self.serve_session(connection, peer, verified).await;
+                self.serve_mux(connection, peer, verified).await;
                 self.tell_of_end(peer);
             }
             octet::SNAPSHOT => {
@@ -153,8 +153,8 @@ impl Server {
         Ok(())
     }
 
-    /// A session; its streams end with it.
-    async fn serve_session<C: Octets>(
+    /// A mux; its streams end with it.
+    async fn serve_mux<C: Octets>(
         self: &Arc<Self>,
         connection: C,
         peer: SocketAddr,
@@ -163,7 +163,7 @@ impl Server {
         let source = Arc::new(self.source(peer, verified));
         let places = self.streams.of(peer.ip());
         let accept = |stream| self.serve_stream(stream, &source, &places);
-        let end = yamux::serve(connection, self.session.clone(), accept).await;
+        let end = yamux::serve(connection, self.mux.clone(), accept).await;
         tracing::debug!("the session of {peer} ended: {end}");
         self.counts.ended(&end);
     }
@@ -183,7 +183,7 @@ impl Server {
         let source = Arc::clone(source);
         // Boxed, since what is spawned is kept twice: most of the memory of a stream that waits.
         self.tasks.spawn(Box::pin(async move {
-            // Also when the session ends.
+            // Also when the mux ends.
             let broken = stream.broken();
             tokio::select! {
                 () = open.server.calls.serve(stream, &source, Carrier::Stream) => {}
@@ -221,7 +221,7 @@ async fn first_octet(
 /// A stream that is counted as open.
 struct Open {
     server: Arc<Server>,
-    _place: Held,
+    _place: Reservation,
 }
 
 impl Drop for Open {

@@ -5,7 +5,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 
-use super::yamux::SessionEnd;
+use super::yamux::MuxEnd;
 use crate::metrics::Metrics;
 
 /// Why a connection was closed without having been served.
@@ -66,7 +66,7 @@ struct OfReason {
 pub(super) struct Counts {
     /// Connections that are open now.
     pub(super) open: Gauge,
-    /// Streams of sessions that are open now.
+    /// Streams of muxes that are open now.
     pub(super) streams: Gauge,
     /// Streams that were reset because there were too many.
     pub(super) streams_refused: Counter,
@@ -76,7 +76,7 @@ pub(super) struct Counts {
     pub(super) failures: Counter,
     /// Calls whose caller went away before the answer.
     pub(super) abandoned: Counter,
-    /// Streams that were reset because too many octets of their session were unread.
+    /// Streams that were reset because too many octets of their mux were unread.
     pub(super) streams_overflowed: Counter,
     /// Answers that were replaced by an error because too many were leaving.
     pub(super) answers_refused: Counter,
@@ -84,7 +84,7 @@ pub(super) struct Counts {
     pub(super) accept_failures: Counter,
     accepted: Family<OfKind, Counter>,
     refused: Family<OfReason, Counter>,
-    sessions: Family<OfReason, Counter>,
+    muxes: Family<OfReason, Counter>,
 }
 
 impl Counts {
@@ -133,7 +133,7 @@ impl Counts {
                 "Connections closed unserved, by reason",
                 Family::default(),
             ),
-            sessions: metrics.register(
+            muxes: metrics.register(
                 "rpc_sessions_ended",
                 "Sessions that ended, by reason",
                 Family::default(),
@@ -152,15 +152,15 @@ impl Counts {
         self.refused.get_or_create(&OfReason { reason }).inc();
     }
 
-    /// A session that ended.
-    pub(super) fn ended(&self, end: &SessionEnd) {
+    /// A mux that ended.
+    pub(super) fn ended(&self, end: &MuxEnd) {
         let reason = match end {
-            SessionEnd::Closed => "closed",
-            SessionEnd::Protocol(_) => "protocol",
-            SessionEnd::Silent(_) => "silent",
-            SessionEnd::Io(_) => "failed",
+            MuxEnd::Closed => "closed",
+            MuxEnd::Protocol(_) => "protocol",
+            MuxEnd::Silent(_) => "silent",
+            MuxEnd::Io(_) => "failed",
         };
-        self.sessions.get_or_create(&OfReason { reason }).inc();
+        self.muxes.get_or_create(&OfReason { reason }).inc();
     }
 }
 

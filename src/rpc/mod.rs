@@ -1,4 +1,4 @@
-//! Connections on port 8300: what their first octet asks for, sessions of many streams, and calls on
+//! Connections on port 8300: what their first octet asks for, muxes of many streams, and calls on
 //! them, as server and as client.
 //!
 //! Owns the octets and the bounds; what a call means is the [`Service`]'s, which `agent` registers.
@@ -30,7 +30,7 @@ pub use self::dial::dial;
 pub use self::listener::{Config, ConnectionHandler, Handlers, Listener, Octets, StartError};
 pub use self::pool::{CallError, Pool, PoolConfig};
 pub use self::rotation::{Caller, CallerError, Rotation};
-pub(crate) use self::shares::{Held, Share, Shares};
+pub(crate) use self::shares::{Reservation, Share, Shares};
 
 /// What the first octet of a connection asks for.
 pub mod octet {
@@ -40,8 +40,8 @@ pub mod octet {
     pub const FOREIGN_RAFT: u8 = 0x01;
     /// TLS, with another first octet inside.
     pub const TLS: u8 = 0x03;
-    /// A session of streams, each with calls.
-    pub const SESSION: u8 = 0x04;
+    /// A mux of streams, each with calls.
+    pub const MUX: u8 = 0x04;
     /// One snapshot.
     pub const SNAPSHOT: u8 = 0x05;
     /// HTTP/2 for subscriptions of newer agents; not served.
@@ -76,16 +76,16 @@ pub enum Fault {
 }
 
 /// The result of a call: one value.
-pub type Answered = Result<Vec<u8>, Fault>;
+pub type CallResult = Result<Vec<u8>, Fault>;
 
 /// A future that a trait object gives.
-pub type Pending<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// What answers calls.
 pub trait Service: Send + Sync + 'static {
     /// Answers one call. The future is dropped when its stream or connection ends.
-    fn call<'a>(&'a self, call: Call<'a>) -> Pending<'a, Answered>;
+    fn call<'a>(&'a self, call: Call<'a>) -> BoxFuture<'a, CallResult>;
 
     /// Answers the request of a snapshot connection: one value, after which the connection ends.
-    fn snapshot<'a>(&'a self, request: &'a [u8]) -> Pending<'a, Vec<u8>>;
+    fn snapshot<'a>(&'a self, request: &'a [u8]) -> BoxFuture<'a, Vec<u8>>;
 }

@@ -13,11 +13,11 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::codec::{
-    Budget, FrameError, HEADER_OCTETS_MAX, Incoming, RequestHeader, ResponseHeader,
+    Budget, FrameError, HEADER_OCTETS_MAX, RequestHeader, ResponseHeader, ValueReader,
 };
 use super::counts::Counts;
 use super::shares::{Share, Shares};
-use super::{Answered, Call, Fault, Service};
+use super::{Call, CallResult, Fault, Service};
 
 /// Longest time that a request, once begun, may take to arrive.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -67,7 +67,7 @@ pub(super) struct Source {
 pub(super) enum Carrier {
     /// A whole connection: that its peer is gone shows in reading only.
     Connection,
-    /// A stream of a session, which whoever serves it watches.
+    /// A stream of a mux, which whoever serves it watches.
     Stream,
 }
 
@@ -105,7 +105,7 @@ impl Calls {
     where
         S: AsyncRead + AsyncWrite + Send + Unpin,
     {
-        let mut incoming = Incoming::new(stream, source.requests.clone());
+        let mut incoming = ValueReader::new(stream, source.requests.clone());
         let ended = self.answer_all(&mut incoming, source, carrier).await;
         // Whoever cannot be told any more is gone.
         let goodbye = incoming.stream().shutdown();
@@ -120,7 +120,7 @@ impl Calls {
 
     async fn answer_all<S>(
         &self,
-        incoming: &mut Incoming<S>,
+        incoming: &mut ValueReader<S>,
         source: &Source,
         carrier: Carrier,
     ) -> Result<(), StreamEnd>
@@ -153,7 +153,7 @@ impl Calls {
     /// One request. Only a caller whose header can be read is told what is wrong with the rest.
     async fn receive<S>(
         &self,
-        incoming: &mut Incoming<S>,
+        incoming: &mut ValueReader<S>,
     ) -> Result<(RequestHeader, Result<Vec<u8>, FrameError>), FrameError>
     where
         S: AsyncRead + Unpin,
@@ -169,8 +169,8 @@ impl Calls {
         Ok((header, body))
     }
 
-    async fn call(&self, method: &str, body: &[u8], source: &Source) -> Answered {
-        let abandoned = Abandoned(Some(&self.counts));
+    async fn call(&self, method: &str, body: &[u8], source: &Source) -> CallResult {
+        let abandoned = AbandonGuard(Some(&self.counts));
         let call = Call {
             method,
             body,
@@ -186,7 +186,7 @@ impl Calls {
         &self,
         stream: &mut S,
         header: RequestHeader,
-        answered: Answered,
+        answered: CallResult,
         room: &Share,
     ) -> io::Result<()>
     where
@@ -211,9 +211,9 @@ impl Calls {
 
 /// The answer to a call on a connection, unless the connection breaks first.
 async fn watched<S>(
-    incoming: &mut Incoming<S>,
-    call: impl Future<Output = Answered>,
-) -> Result<Answered, StreamEnd>
+    incoming: &mut ValueReader<S>,
+    call: impl Future<Output = CallResult>,
+) -> Result<CallResult, StreamEnd>
 where
     S: AsyncRead + Unpin,
 {
@@ -235,9 +235,9 @@ pub(super) async fn linger(stream: &mut (impl AsyncRead + Unpin)) {
 }
 
 /// Counts a call that is given up.
-struct Abandoned<'a>(Option<&'a Counts>);
+struct AbandonGuard<'a>(Option<&'a Counts>);
 
-impl Abandoned<'_> {
+impl AbandonGuard<'_> {
     fn answered(mut self, failed: bool) {
         if let Some(counts) = self.0.take() {
             counts.calls.inc();
@@ -248,7 +248,7 @@ impl Abandoned<'_> {
     }
 }
 
-impl Drop for Abandoned<'_> {
+impl Drop for AbandonGuard<'_> {
     fn drop(&mut self) {
         if let Some(counts) = self.0 {
             counts.abandoned.inc();
@@ -257,7 +257,7 @@ impl Drop for Abandoned<'_> {
 }
 
 /// Writes an answer: as one, unless it is so long that it would leave in parts anyway.
-async fn write<S>(stream: &mut S, header: RequestHeader, answered: Answered) -> io::Result<()>
+async fn write<S>(stream: &mut S, header: RequestHeader, answered: CallResult) -> io::Result<()>
 where
     S: AsyncWrite + Unpin,
 {

@@ -39,7 +39,7 @@ pub(crate) struct Share {
 
 /// Room that is taken until this is dropped.
 #[derive(Debug)]
-pub(crate) struct Held {
+pub(crate) struct Reservation {
     all: OwnedSemaphorePermit,
     of_source: Option<OwnedSemaphorePermit>,
 }
@@ -95,7 +95,7 @@ impl Share {
     }
 
     /// Takes `units` if there is room for them now.
-    pub(crate) fn try_hold(&self, units: usize) -> Option<Held> {
+    pub(crate) fn try_hold(&self, units: usize) -> Option<Reservation> {
         let units = u32::try_from(units).ok()?;
         let take = |room: &Arc<Semaphore>| Arc::clone(room).try_acquire_many_owned(units).ok();
         let of_source = match &self.of_source {
@@ -103,11 +103,11 @@ impl Share {
             None => None,
         };
         let all = take(&self.all)?;
-        Some(Held { all, of_source })
+        Some(Reservation { all, of_source })
     }
 
     /// Takes one unit, and waits for it. Cancel-safe.
-    pub(crate) async fn hold_one(&self) -> Held {
+    pub(crate) async fn hold_one(&self) -> Reservation {
         // Who waits for the whole already has the place of its address, and the other way round one
         // address would keep room from others while it waits for itself.
         let of_source = match &self.of_source {
@@ -115,7 +115,7 @@ impl Share {
             None => None,
         };
         let all = take_one(&self.all).await;
-        Held { all, of_source }
+        Reservation { all, of_source }
     }
 }
 
@@ -124,7 +124,7 @@ async fn take_one(room: &Arc<Semaphore>) -> OwnedSemaphorePermit {
     one.expect("nobody closes it")
 }
 
-impl Held {
+impl Reservation {
     /// Units held.
     pub(crate) fn units(&self) -> usize {
         self.all.num_permits()

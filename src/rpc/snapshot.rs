@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use super::Service;
-use super::codec::{Budget, FrameError, Incoming};
+use super::codec::{Budget, FrameError, ValueReader};
 use super::serve::linger;
 
 /// Longest request, in octets: a datacenter and a token.
@@ -23,7 +23,7 @@ pub(super) async fn serve<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let mut incoming = Incoming::new(connection, budget);
+    let mut incoming = ValueReader::new(connection, budget);
     let slow = |_| std::io::Error::from(std::io::ErrorKind::TimedOut);
     let request = tokio::time::timeout(timeout, incoming.value(REQUEST_OCTETS_MAX));
     let Some(request) = request.await.map_err(slow)?? else {

@@ -1,4 +1,4 @@
-//! A server for tests of those who call: sessions on a real socket, one method for each way in which
+//! A server for tests of those who call: muxes on a real socket, one method for each way in which
 //! a call may end, and a record of what it has seen.
 
 use std::net::SocketAddr;
@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::codec::{Budget, Incoming, RequestHeader, ResponseHeader};
+use super::codec::{Budget, RequestHeader, ResponseHeader, ValueReader};
 use super::octet;
 use super::yamux::{self, Settings, Stream};
 use crate::clock;
@@ -120,7 +120,7 @@ async fn serve(
     tasks: &Tasks,
     down: &CancellationToken,
 ) {
-    assert_eq!(connection.read_u8().await.unwrap(), octet::SESSION);
+    assert_eq!(connection.read_u8().await.unwrap(), octet::MUX);
     let cut = down.child_token();
     let accept = |stream: Stream| {
         seen.send_modify(|seen| seen.streams += 1);
@@ -136,13 +136,13 @@ async fn serve(
             });
         });
     };
-    let session = yamux::serve(connection, Settings::default(), accept);
-    drop(cut.run_until_cancelled(session).await);
+    let mux = yamux::serve(connection, Settings::default(), accept);
+    drop(cut.run_until_cancelled(mux).await);
 }
 
 /// The calls of one stream; whether the client has finished it.
 async fn answer_all(stream: Stream, seen: &watch::Sender<Seen>, cut: &CancellationToken) -> bool {
-    let mut incoming = Incoming::new(stream, Budget::new(1 << 24));
+    let mut incoming = ValueReader::new(stream, Budget::new(1 << 24));
     loop {
         let header = match incoming.value(1_024).await {
             Ok(Some(header)) => RequestHeader::read(&header).unwrap(),

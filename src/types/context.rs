@@ -31,9 +31,9 @@ pub struct RequestContext {
     pub peer: Option<Arc<str>>,
     /// How fresh the answer must be.
     pub consistency: Consistency,
-    /// Blocking read: wait until the result's index is above this one; `None` does not wait.
+    /// Long poll: wait until the result's index is above this one; `None` does not wait.
     pub index: Option<Index>,
-    /// Longest wait of a blocking read.
+    /// Longest wait of a long poll.
     pub wait: Option<Duration>,
     /// Longest time the whole call may take; `None` takes the API's default.
     pub deadline: Option<Duration>,

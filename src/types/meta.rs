@@ -50,18 +50,18 @@ impl Meta {
     ///
     /// # Errors
     /// The first pair that breaks a rule.
-    pub fn checked(pairs: impl IntoIterator<Item = (String, String)>) -> Result<Self, MetaError> {
+    pub fn validated(pairs: impl IntoIterator<Item = (String, String)>) -> Result<Self, MetaError> {
         Self::bounded(pairs, |character| {
             character.is_ascii_alphanumeric() || "-_".contains(character)
         })
     }
 
-    /// Takes the metadata of a service, which no DNS record shows: as [`Meta::checked`], with any
+    /// Takes the metadata of a service, which no DNS record shows: as [`Meta::validated`], with any
     /// characters in its keys but control characters.
     ///
     /// # Errors
     /// The first pair that breaks a rule.
-    pub fn checked_of_service(
+    pub fn validated_of_service(
         pairs: impl IntoIterator<Item = (String, String)>,
     ) -> Result<Self, MetaError> {
         Self::bounded(pairs, |character| !character.is_control())
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     fn one(key: &str, value: &str) -> Result<Meta, MetaError> {
-        Meta::checked([(key.to_owned(), value.to_owned())])
+        Meta::validated([(key.to_owned(), value.to_owned())])
     }
 
     #[test]
@@ -138,13 +138,13 @@ mod tests {
         assert!(one("a b", "x").is_err());
         assert!(one("consul-x", "x").is_err());
         let pairs = |count: usize| (0..count).map(|n| (n.to_string(), String::new()));
-        assert!(Meta::checked(pairs(64)).is_ok());
-        assert_eq!(Meta::checked(pairs(65)), Err(MetaError::Pairs));
+        assert!(Meta::validated(pairs(64)).is_ok());
+        assert_eq!(Meta::validated(pairs(65)), Err(MetaError::Pairs));
     }
 
     #[test]
     fn keys_of_services_have_any_characters_that_can_be_shown() {
-        let one = |key: &str| Meta::checked_of_service([(key.to_owned(), "x".to_owned())]);
+        let one = |key: &str| Meta::validated_of_service([(key.to_owned(), "x".to_owned())]);
         for key in [
             "spring.profiles.active",
             "a b",
@@ -153,7 +153,7 @@ mod tests {
             "caf\u{e9}",
         ] {
             assert_eq!(one(key).unwrap().get(key), Some("x"));
-            assert!(Meta::checked([(key.to_owned(), String::new())]).is_err());
+            assert!(Meta::validated([(key.to_owned(), String::new())]).is_err());
         }
         for key in ["", "a\nb", "consul-x", &"k".repeat(129)] {
             assert!(one(key).is_err(), "{key:?}");

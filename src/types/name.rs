@@ -57,7 +57,7 @@ pub fn is_dns_label(text: &str) -> bool {
             .all(|octet| octet.is_ascii_alphanumeric() || octet == b'-')
 }
 
-fn check_length(what: &'static str, text: &str, max: usize) -> Result<(), NameError> {
+fn validate_length(what: &'static str, text: &str, max: usize) -> Result<(), NameError> {
     match text.len() {
         0 => Err(NameError::Empty { what }),
         octets if octets > max => Err(NameError::Length { what, octets, max }),
@@ -65,8 +65,8 @@ fn check_length(what: &'static str, text: &str, max: usize) -> Result<(), NameEr
     }
 }
 
-fn check_labels(what: &'static str, text: &str) -> Result<(), NameError> {
-    check_length(what, text, NAME_OCTETS_MAX)?;
+fn validate_labels(what: &'static str, text: &str) -> Result<(), NameError> {
+    validate_length(what, text, NAME_OCTETS_MAX)?;
     match text
         .split('.')
         .find(|label| !(1..=LABEL_OCTETS_MAX).contains(&label.len()))
@@ -211,22 +211,22 @@ macro_rules! name {
 name! {
     /// Name of a node: dot-separated labels of 1 to 63 octets, 180 octets in all. Any octets are
     /// accepted; `[A-Za-z0-9-]` is what other software expects.
-    NodeName, "node name", check_labels
+    NodeName, "node name", validate_labels
 }
 name! {
     /// Name of a service: dot-separated labels of 1 to 63 octets, 180 octets in all.
     ///
     /// A name with a dot is accepted, but the dot makes it unreachable over DNS (dots separate
     /// tags there): callers log a warning where [`is_dns_label`] is false.
-    ServiceName, "service name", check_labels
+    ServiceName, "service name", validate_labels
 }
 name! {
     /// Id of a service instance, unique on its node: 1 to 1,024 octets of any kind.
-    ServiceId, "service id", |what, text| check_length(what, text, ID_OCTETS_MAX)
+    ServiceId, "service id", |what, text| validate_length(what, text, ID_OCTETS_MAX)
 }
 name! {
     /// Id of a check, unique on its node: 1 to 1,024 octets of any kind.
-    CheckId, "check id", |what, text| check_length(what, text, ID_OCTETS_MAX)
+    CheckId, "check id", |what, text| validate_length(what, text, ID_OCTETS_MAX)
 }
 
 /// Name of a datacenter: one DNS label in lower case, 1 to 63 octets (RFC 1035 §2.3.4) of

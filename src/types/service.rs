@@ -17,7 +17,7 @@ pub struct Weights {
     pub warning: u16,
 }
 
-/// Why numbers are no weights; nothing was changed.
+/// Invalid service weights; nothing was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WeightsError {
     /// `Passing` is zero or negative.
@@ -33,7 +33,7 @@ impl Weights {
     ///
     /// # Errors
     /// `passing` below 1, or either outside 0 to 65,535.
-    pub fn checked(passing: i64, warning: i64) -> Result<Self, WeightsError> {
+    pub fn validated(passing: i64, warning: i64) -> Result<Self, WeightsError> {
         match (passing, u16::try_from(passing), u16::try_from(warning)) {
             (..=0, ..) => Err(WeightsError::Passing),
             (_, Ok(passing), Ok(warning)) => Ok(Self { passing, warning }),

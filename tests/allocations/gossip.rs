@@ -10,7 +10,7 @@ use data_encoding::HEXLOWER;
 use herald::gossip::actions::Actions;
 use herald::gossip::admission::Open;
 use herald::gossip::keyring::{Key, Keyring};
-use herald::gossip::serf::{self, Input, Own, Remembered, Serf, Tags};
+use herald::gossip::serf::{self, Input, Own, SavedState, Serf, Tags};
 use herald::gossip::swim;
 use herald::gossip::wire::{
     Ack, Alive, Assembler, Codec, Message, Ping, Settings, Source, StreamMessage, Versions,
@@ -49,7 +49,7 @@ pub(super) fn an_answer_to_a_ping_costs_no_allocation() {
         tags: Tags::new(),
     };
     let (serf, swim) = (serf::Config::default(), swim::Config::lan());
-    let (admission, nothing) = (Arc::new(Open), Remembered::default());
+    let (admission, nothing) = (Arc::new(Open), SavedState::default());
     let pool = Serf::new(serf, swim, own, admission, &nothing, 1, Duration::ZERO);
     let (mut pool, mut actions) = (pool.unwrap(), Actions::new());
     let alive = Message::Alive(Alive {

@@ -63,7 +63,7 @@ impl Node {
         fill(&mut settings);
         let definition = CheckDefinition {
             id: Some(id.parse().unwrap()),
-            ..CheckDefinition::new(Mechanism::checked(settings).unwrap())
+            ..CheckDefinition::new(Mechanism::validated(settings).unwrap())
         };
         self.local.register_check(definition).await.unwrap();
     }

@@ -113,19 +113,19 @@ impl Load {
 
     /// Waits until these servers have acknowledged more, several times each, and nothing is broken.
     pub(crate) async fn goes_on_at(&self, places: &[usize]) {
-        self.check();
+        self.validate();
         let before: Vec<_> = places.iter().map(|it| self.acknowledged_by(*it)).collect();
         within(async || {
             let mut pairs = places.iter().zip(&before);
             pairs.all(|(place, before)| self.acknowledged_by(*place) >= before + 5)
         })
         .await;
-        self.check();
+        self.validate();
     }
 
     /// Says at once what is broken already.
     #[track_caller]
-    pub(crate) fn check(&self) {
+    pub(crate) fn validate(&self) {
         let broken = self.shared.broken.lock().unwrap();
         assert!(broken.is_empty(), "{}", broken.join("\n"));
     }
@@ -133,7 +133,7 @@ impl Load {
     /// Ends the load, waits until all servers agree, and checks that all that was to hold held.
     pub(crate) async fn finish(self, cluster: &TestCluster) {
         assert!(self.tasks.stop(HTTP).await, "the load ends");
-        self.check();
+        self.validate();
         cluster.elects().await;
         cluster.same_catalogs().await;
         let shared = &self.shared;

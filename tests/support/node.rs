@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use herald::api::{self, Api};
-use herald::control::{Control, Description, LeaveError, Leaving, ReloadError, Reloading};
+use herald::control::{Control, Description, LeaveError, LeaveFuture, ReloadError, ReloadFuture};
 use herald::gossip::serf::UserEvent;
 use herald::gossip::tags;
 use herald::log::Monitor;
@@ -44,11 +44,11 @@ impl Control for NodeControl {
     fn configuration(&self) -> Arc<Value> {
         Arc::new(Value::Null)
     }
-    fn reload(&self) -> Reloading {
+    fn reload(&self) -> ReloadFuture {
         let reason = "c.json:1: invalid config key x".to_owned();
         Box::pin(std::future::ready(Err(ReloadError { reason })))
     }
-    fn leave(&self) -> Leaving {
+    fn leave(&self) -> LeaveFuture {
         let reason = "this node is in no pool".to_owned();
         Box::pin(std::future::ready(Err(LeaveError { reason })))
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use herald::api::{self, AllowAll, Api, Authorizer};
-use herald::control::{Control, Description, LeaveError, Leaving, ReloadError, Reloading};
+use herald::control::{Control, Description, LeaveError, LeaveFuture, ReloadError, ReloadFuture};
 use herald::gossip::membership::Membership;
 use herald::gossip::serf::UserEvent;
 use herald::log::Monitor;
@@ -42,11 +42,11 @@ impl Control for TestControl {
     fn configuration(&self) -> Arc<serde_json::Value> {
         Arc::new(serde_json::Value::Null)
     }
-    fn reload(&self) -> Reloading {
+    fn reload(&self) -> ReloadFuture {
         let reason = "these parts have no configuration".to_owned();
         Box::pin(std::future::ready(Err(ReloadError { reason })))
     }
-    fn leave(&self) -> Leaving {
+    fn leave(&self) -> LeaveFuture {
         let membership = self.membership.clone();
         Box::pin(async move {
             let fail = |reason: &str| LeaveError {

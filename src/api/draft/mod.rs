@@ -139,7 +139,7 @@ impl RegistrationDraft {
     ///
     /// # Errors
     /// [`RegisterError`].
-    pub fn check(self) -> Result<(Option<Datacenter>, Registration), RegisterError> {
+    pub fn validate(self) -> Result<(Option<Datacenter>, Registration), RegisterError> {
         if self.node.is_empty() {
             return Err(RegisterError::NoNode);
         }
@@ -157,8 +157,11 @@ impl RegistrationDraft {
                 .collect(),
             meta: Meta::from_pairs(self.node_meta),
         };
-        let service = self.service.map(ServiceDraft::check).transpose()?;
-        let checks = self.checks.into_iter().map(|check| check.check(&node.name));
+        let service = self.service.map(ServiceDraft::validate).transpose()?;
+        let checks = self
+            .checks
+            .into_iter()
+            .map(|check| check.validate(&node.name));
         let registration = Registration {
             skip_node_update: self.skip_node_update,
             checks: checks.collect::<Result<_, _>>()?,
@@ -170,7 +173,7 @@ impl RegistrationDraft {
 }
 
 impl ServiceDraft {
-    fn check(self) -> Result<Service, RegisterError> {
+    fn validate(self) -> Result<Service, RegisterError> {
         if self.name.is_empty() && !self.id.is_empty() {
             return Err(RegisterError::NoServiceName);
         }
@@ -198,7 +201,7 @@ impl ServiceDraft {
             weights: match self.weights {
                 // Go clients send zeros for weights that were not set.
                 None | Some((0, 0)) => Weights::default(),
-                Some((passing, warning)) => Weights::checked(passing, warning)?,
+                Some((passing, warning)) => Weights::validated(passing, warning)?,
             },
             enable_tag_override: self.enable_tag_override,
             tagged_addresses: (!tagged.is_empty()).then(|| Box::new(tagged)),
@@ -208,7 +211,7 @@ impl ServiceDraft {
 }
 
 impl CheckDraft {
-    fn check(self, node: &NodeName) -> Result<Check, RegisterError> {
+    fn validate(self, node: &NodeName) -> Result<Check, RegisterError> {
         if !self.node.is_empty() && !self.node.eq_ignore_ascii_case(node.as_str()) {
             return Err(RegisterError::CheckNode {
                 check: self.node,
@@ -248,7 +251,7 @@ impl DeregistrationDraft {
     ///
     /// # Errors
     /// [`RegisterError`].
-    pub fn check(self) -> Result<(Option<Datacenter>, Deregistration), RegisterError> {
+    pub fn validate(self) -> Result<(Option<Datacenter>, Deregistration), RegisterError> {
         if self.node.is_empty() {
             return Err(RegisterError::NoNode);
         }

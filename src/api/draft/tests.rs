@@ -11,7 +11,7 @@ fn draft() -> RegistrationDraft {
 }
 
 fn checked(draft: RegistrationDraft) -> Registration {
-    draft.check().unwrap().1
+    draft.validate().unwrap().1
 }
 
 fn service(draft: ServiceDraft) -> Result<Service, RegisterError> {
@@ -19,7 +19,7 @@ fn service(draft: ServiceDraft) -> Result<Service, RegisterError> {
         service: Some(draft),
         ..self::draft()
     };
-    let (_, registration) = registration.check()?;
+    let (_, registration) = registration.validate()?;
     Ok(registration.service.unwrap())
 }
 
@@ -28,7 +28,7 @@ fn check(draft: CheckDraft) -> Result<Check, RegisterError> {
         checks: vec![draft],
         ..self::draft()
     };
-    let (_, mut registration) = registration.check()?;
+    let (_, mut registration) = registration.validate()?;
     Ok(registration.checks.remove(0))
 }
 
@@ -46,13 +46,13 @@ fn an_empty_datacenter_is_the_local_one_and_an_empty_id_is_none() {
         id: Some(String::new()),
         ..draft()
     };
-    let (datacenter, registration) = empty.check().unwrap();
+    let (datacenter, registration) = empty.validate().unwrap();
     assert_eq!((datacenter, registration.node.id), (None, None));
     let named = RegistrationDraft {
         datacenter: Some("dc2".into()),
         ..draft()
     };
-    let (datacenter, _) = named.check().unwrap();
+    let (datacenter, _) = named.validate().unwrap();
     assert_eq!(datacenter, Some("dc2".parse().unwrap()));
 }
 
@@ -62,7 +62,7 @@ fn a_datacenter_that_cannot_exist_is_one_without_a_path() {
         datacenter: Some("no such name".into()),
         ..draft()
     };
-    let error = wrong.check().unwrap_err();
+    let error = wrong.validate().unwrap_err();
     assert_eq!(error, RegisterError::NoPathToDatacenter);
 }
 
@@ -72,7 +72,7 @@ fn a_node_that_is_left_as_it_is_needs_no_address() {
         address: String::new(),
         ..draft()
     };
-    let error = nowhere.clone().check().unwrap_err();
+    let error = nowhere.clone().validate().unwrap_err();
     assert_eq!(error, RegisterError::NoAddress);
     let registration = checked(RegistrationDraft {
         skip_node_update: true,
@@ -194,10 +194,10 @@ fn a_removal_names_a_service_before_a_check_and_a_node_at_last() {
         check_id: check.into(),
         ..DeregistrationDraft::default()
     };
-    let removed = |service, check| draft(service, check).check().unwrap().1;
+    let removed = |service, check| draft(service, check).validate().unwrap().1;
     assert!(matches!(removed("s", "c"), Deregistration::Service(..)));
     assert!(matches!(removed("", "c"), Deregistration::Check(..)));
     assert!(matches!(removed("", ""), Deregistration::Node(_)));
-    let nameless = DeregistrationDraft::default().check();
+    let nameless = DeregistrationDraft::default().validate();
     assert_eq!(nameless.unwrap_err(), RegisterError::NoNode);
 }

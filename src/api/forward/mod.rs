@@ -55,7 +55,7 @@ impl Servers {
     /// Nobody yet: see [`Servers::set`].
     pub fn new(config: &PoolConfig, metrics: &Metrics, tasks: &Tasks) -> Self {
         let rotation = Arc::new(Rotation::default());
-        // One session with each server for all: servers bound the connections of an address.
+        // One mux with each server for all: servers bound the connections of an address.
         let pool = Pool::new(config.clone(), metrics, tasks);
         let caller = |streams_max| {
             let pool = pool.with_places(streams_max);

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use super::Remote;
 use crate::api::methods::{catalog, health, internal};
-use crate::api::views::{CONTACT_MAX, Content, How, Picture, Reading, Source, Wanted};
+use crate::api::views::{
+    CONTACT_MAX, Content, Picture, PictureFuture, ReadOptions, Source, ViewKey,
+};
 use crate::api::wire::{
     DatacenterRequest, Decode, HEARTBEAT, HeartbeatRequest, NodeRequest, QueryMeta, Rows,
     ServiceRequest, encode, read_answer,
@@ -13,7 +15,7 @@ use crate::api::wire::{
 use crate::api::{MethodError, Read as _, ReadMeta};
 use crate::clock;
 use crate::msgpack::Reader;
-use crate::rpc::{CallError, CallerError, Pending};
+use crate::rpc::{BoxFuture, CallError, CallerError};
 use crate::store::catalog::Catalog;
 use crate::store::catalog::fragment::Fragment;
 use crate::store::catalog::state::AddressOwner;
@@ -23,13 +25,13 @@ use crate::types::{Consistency, Index, NodeName, RequestContext, ServiceName};
 const HEARTBEAT_RETRY: Duration = Duration::from_secs(300);
 
 impl Source for Remote {
-    fn read<'a>(&'a self, wanted: &'a Wanted, how: &'a How) -> Reading<'a> {
+    fn read<'a>(&'a self, wanted: &'a ViewKey, how: &'a ReadOptions) -> PictureFuture<'a> {
         Box::pin(async move {
             let picture = self.picture_of(wanted, how).await?;
             let missing = picture.content.is_none() && !how.follows;
             if missing && !picture.follows && how.consistency == Consistency::Stale {
                 // A server that is cut off from the others does not know what is missing.
-                let fresh = How {
+                let fresh = ReadOptions {
                     consistency: Consistency::Default,
                     ..how.clone()
                 };
@@ -44,21 +46,29 @@ impl Source for Remote {
         index: Index,
         wait: Duration,
         limit: Duration,
-    ) -> Pending<'_, Option<Picture>> {
+    ) -> BoxFuture<'_, Option<Picture>> {
         Box::pin(self.send_heartbeat(index, wait, limit))
     }
 }
 
 impl Remote {
-    async fn picture_of(&self, wanted: &Wanted, how: &How) -> Result<Picture, MethodError> {
+    async fn picture_of(
+        &self,
+        wanted: &ViewKey,
+        how: &ReadOptions,
+    ) -> Result<Picture, MethodError> {
         match wanted {
-            Wanted::Service(name) => self.picture_service(name, how).await,
-            Wanted::Node(name) => self.picture_node(name, how).await,
-            Wanted::Address(ip) => self.picture_owner(*ip, how).await,
+            ViewKey::Service(name) => self.picture_service(name, how).await,
+            ViewKey::Node(name) => self.picture_node(name, how).await,
+            ViewKey::Address(ip) => self.picture_owner(*ip, how).await,
         }
     }
 
-    async fn picture_service(&self, name: &ServiceName, how: &How) -> Result<Picture, MethodError> {
+    async fn picture_service(
+        &self,
+        name: &ServiceName,
+        how: &ReadOptions,
+    ) -> Result<Picture, MethodError> {
         let request = encode(&ServiceRequest {
             service_name: name.as_str().into(),
             doubted: true,
@@ -70,7 +80,11 @@ impl Remote {
         Ok(picture.of(exists.then(|| Content::Service(Box::new(state)))))
     }
 
-    async fn picture_node(&self, name: &NodeName, how: &How) -> Result<Picture, MethodError> {
+    async fn picture_node(
+        &self,
+        name: &NodeName,
+        how: &ReadOptions,
+    ) -> Result<Picture, MethodError> {
         let request = encode(&NodeRequest {
             node: name.as_str().into(),
             ..NodeRequest::default()
@@ -83,8 +97,8 @@ impl Remote {
 
     /// Who has an address: the first node by name, else a service one of whose instances has it.
     /// Servers look for it, so that not all that they have travels. Never waits.
-    async fn picture_owner(&self, ip: IpAddr, how: &How) -> Result<Picture, MethodError> {
-        let how = &How {
+    async fn picture_owner(&self, ip: IpAddr, how: &ReadOptions) -> Result<Picture, MethodError> {
+        let how = &ReadOptions {
             index: Index::ZERO,
             ..how.clone()
         };
@@ -107,7 +121,7 @@ impl Remote {
         method: &str,
         request: &[u8],
         rows: Rows,
-        how: &How,
+        how: &ReadOptions,
     ) -> Result<(Catalog, Picture), MethodError> {
         let context = RequestContext {
             consistency: how.consistency,

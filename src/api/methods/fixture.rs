@@ -17,7 +17,7 @@ use crate::gossip::{swim, wire};
 use crate::metrics::Metrics;
 use crate::msgpack::{Reader, Writer};
 use crate::raft;
-use crate::rpc::{Answered, Call, Service as _};
+use crate::rpc::{Call, CallResult, Service as _};
 use crate::store::open_server;
 use crate::task::Tasks;
 use crate::types::{Index, RequestContext};
@@ -81,11 +81,11 @@ impl Fixture {
     }
 
     /// Calls as somebody with a certificate.
-    pub(super) async fn call(&self, method: &str, body: &[u8]) -> Answered {
+    pub(super) async fn call(&self, method: &str, body: &[u8]) -> CallResult {
         self.call_as(true, method, body).await
     }
 
-    pub(super) async fn call_as(&self, verified: bool, method: &str, body: &[u8]) -> Answered {
+    pub(super) async fn call_as(&self, verified: bool, method: &str, body: &[u8]) -> CallResult {
         let peer = IpAddr::V4(Ipv4Addr::LOCALHOST);
         let call = Call {
             method,
@@ -97,7 +97,7 @@ impl Fixture {
     }
 
     /// Calls from another address.
-    pub(super) async fn call_from(&self, ip: Ipv4Addr, method: &str, body: &[u8]) -> Answered {
+    pub(super) async fn call_from(&self, ip: Ipv4Addr, method: &str, body: &[u8]) -> CallResult {
         let call = Call {
             method,
             body,

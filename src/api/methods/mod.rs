@@ -16,7 +16,7 @@ pub(crate) mod status;
 
 use super::rpc::{Method, Methods, lookup, read, write};
 use super::wire::HEARTBEAT;
-use crate::rpc::{Answered, Call, Pending, Service};
+use crate::rpc::{BoxFuture, Call, CallResult, Service};
 
 /// All methods. A new one is a line here.
 const METHODS: &[Method] = &[
@@ -58,14 +58,14 @@ const METHODS: &[Method] = &[
 ];
 
 impl Service for Methods {
-    fn call<'a>(&'a self, call: Call<'a>) -> Pending<'a, Answered> {
+    fn call<'a>(&'a self, call: Call<'a>) -> BoxFuture<'a, CallResult> {
         match METHODS.iter().find(|(name, _)| *name == call.method) {
             Some((_, serve)) => serve(self, call),
             None => Box::pin(async move { absent::answer(call.method, METHODS) }),
         }
     }
 
-    fn snapshot<'a>(&'a self, request: &'a [u8]) -> Pending<'a, Vec<u8>> {
+    fn snapshot<'a>(&'a self, request: &'a [u8]) -> BoxFuture<'a, Vec<u8>> {
         Box::pin(async move { absent::snapshot(self, request) })
     }
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 use rand::RngExt;
 use tokio::sync::{Semaphore, mpsc, watch};
 
-use super::keeper::{REGRESSIONS_MAX, Told};
-use super::{How, Source, Wanted, heartbeat};
+use super::keeper::{REGRESSIONS_MAX, ReadReport};
+use super::{ReadOptions, Source, ViewKey, heartbeat};
 use crate::types::{Consistency, Index};
 
 /// Times of the reads that keep views current.
@@ -94,7 +94,7 @@ impl Pace {
 pub(super) struct Shared {
     pub(super) source: Arc<dyn Source>,
     pub(super) pace: Pace,
-    pub(super) told: mpsc::Sender<Told>,
+    pub(super) told: mpsc::Sender<ReadReport>,
     /// Places for reads that wait.
     pub(super) places: Arc<Semaphore>,
     /// Views that there are.
@@ -107,7 +107,7 @@ pub(super) struct Shared {
 #[derive(Debug)]
 pub(super) struct Follower {
     pub(super) shared: Shared,
-    pub(super) wanted: Wanted,
+    pub(super) wanted: ViewKey,
     /// Which of several views that one name has had.
     pub(super) life: u64,
     /// Index of what is known.
@@ -133,7 +133,7 @@ impl Follower {
     pub(super) async fn run(mut self) {
         let mut woken = self.shared.woken.subscribe();
         let mut failures = 0_u32;
-        let is_address = matches!(self.wanted, Wanted::Address(_));
+        let is_address = matches!(self.wanted, ViewKey::Address(_));
         loop {
             if is_address && failures == 0 {
                 tokio::time::sleep(staggered(self.shared.pace.address)).await;
@@ -170,7 +170,7 @@ impl Follower {
         } else {
             self.shared.places.acquire().await.ok()
         };
-        let how = How {
+        let how = ReadOptions {
             consistency: Consistency::Stale,
             // Who counts from the beginning again is not waited for.
             index: if self.regressions > 0 {
@@ -209,7 +209,7 @@ impl Follower {
         } else {
             (self.index, self.regressions) = (picture.index, 0);
         }
-        let told = Told::Followed {
+        let told = ReadReport::Followed {
             wanted: self.wanted.clone(),
             life: self.life,
             last_contact: picture.last_contact,

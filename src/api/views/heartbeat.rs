@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::follow::Shared;
-use super::keeper::Told;
+use super::keeper::ReadReport;
 use crate::types::Index;
 
 /// Sends heartbeats until `consul` has another index than `index`, or one gets no answer.
@@ -45,7 +45,7 @@ async fn report_contact_while_idle(shared: &Shared) {
 
 async fn report_contact(shared: &Shared, last_contact: Duration) {
     // The keeper is gone once the agent stops.
-    drop(shared.told.send(Told::Contact(last_contact)).await);
+    drop(shared.told.send(ReadReport::Contact(last_contact)).await);
 }
 
 /// Whether `consul` is the only view.

@@ -15,11 +15,11 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::budget::Budget;
 use super::follow::{Follower, Shared};
-use super::held::{Held, HoldError};
-use super::missing::Missing;
+use super::held::{HoldError, ViewCatalog};
+use super::missing::NegativeCache;
 use super::{
-    CONTACT_MAX, Config, Content, Heard, How, MethodError, Picture, Presence, Start, WantError,
-    Wanted,
+    CONTACT_MAX, Config, ContactCallback, Content, MethodError, Picture, Presence, ReadOptions,
+    Start, ViewKey, WantError,
 };
 use crate::clock;
 use crate::metrics::Metrics;
@@ -39,7 +39,7 @@ const EVICTED_SHARE: usize = 64;
 /// Somebody wants something.
 #[derive(Debug)]
 pub(super) struct Ask {
-    pub(super) wanted: Wanted,
+    pub(super) wanted: ViewKey,
     /// Whether memory is not enough.
     pub(super) fresh: bool,
     pub(super) answer: oneshot::Sender<Result<Presence, WantError>>,
@@ -47,16 +47,16 @@ pub(super) struct Ask {
 
 /// What a task that reads tells.
 #[derive(Debug)]
-pub(super) enum Told {
+pub(super) enum ReadReport {
     /// A read that somebody waits for has ended.
     Read {
-        wanted: Wanted,
+        wanted: ViewKey,
         fresh: bool,
         outcome: Result<Picture, MethodError>,
     },
     /// A view was read again; nothing has changed if there is no picture.
     Followed {
-        wanted: Wanted,
+        wanted: ViewKey,
         life: u64,
         last_contact: Duration,
         picture: Option<Picture>,
@@ -82,7 +82,7 @@ struct View {
 
 /// Those who wait for one read.
 #[derive(Debug, Default)]
-struct Waiting {
+struct Waiters {
     now: Vec<oneshot::Sender<Result<Presence, WantError>>>,
     /// Those who came when the read had begun, and want one that begins later.
     next: Vec<oneshot::Sender<Result<Presence, WantError>>>,
@@ -100,21 +100,21 @@ struct Counts {
 /// The state of all views.
 pub(super) struct Keeper {
     config: Config,
-    held: Held,
+    held: ViewCatalog,
     reader: Reader,
-    heard: Heard,
+    heard: ContactCallback,
     /// When a server last answered.
     heard_at: Option<Instant>,
     /// Whether that server had lost the leader.
     was_stale: bool,
-    views: HashMap<Wanted, View>,
+    views: HashMap<ViewKey, View>,
     addresses: usize,
     lives: u64,
-    reading: HashMap<(Wanted, bool), Waiting>,
-    missing: Missing,
+    reading: HashMap<(ViewKey, bool), Waiters>,
+    missing: NegativeCache,
     budget: Budget,
     shared: Shared,
-    told: mpsc::Receiver<Told>,
+    told: mpsc::Receiver<ReadReport>,
     counts: Counts,
     tasks: Tasks,
 }
@@ -176,7 +176,7 @@ impl Keeper {
             woken,
         };
         let mut keeper = Self {
-            held: Held::new(start.writer),
+            held: ViewCatalog::new(start.writer),
             reader: start.reader,
             heard: start.heard,
             heard_at: None,
@@ -185,7 +185,7 @@ impl Keeper {
             addresses: 0,
             lives: 0,
             reading: HashMap::new(),
-            missing: Missing::new(config.missing_max, config.missing_time),
+            missing: NegativeCache::new(config.missing_max, config.missing_time),
             budget: Budget::new(config.first_per_second, config.first_max, now),
             config,
             shared,
@@ -194,7 +194,7 @@ impl Keeper {
             tasks: tasks.clone(),
         };
         if let Ok(servers) = SERVERS_SERVICE.parse() {
-            keeper.keep(Wanted::Service(servers), Index::ZERO, false);
+            keeper.keep(ViewKey::Service(servers), Index::ZERO, false);
         }
         keeper
     }
@@ -252,8 +252,8 @@ impl Keeper {
     }
 
     /// Whether not too many of its kind are being read.
-    fn has_place(&self, wanted: &Wanted) -> bool {
-        let is_address = |it: &Wanted| matches!(it, Wanted::Address(_));
+    fn has_place(&self, wanted: &ViewKey) -> bool {
+        let is_address = |it: &ViewKey| matches!(it, ViewKey::Address(_));
         let reading = self.reading.keys().filter(|(it, _)| is_address(it));
         !is_address(wanted) || reading.count() < self.config.addresses_first_max
     }
@@ -261,11 +261,11 @@ impl Keeper {
     /// Begins a read that there is room for.
     fn begin(
         &mut self,
-        (wanted, fresh): (Wanted, bool),
+        (wanted, fresh): (ViewKey, bool),
         waiting: Vec<oneshot::Sender<Result<Presence, WantError>>>,
     ) {
         self.counts.first.inc();
-        let how = How {
+        let how = ReadOptions {
             consistency: if fresh {
                 Consistency::Default
             } else {
@@ -281,7 +281,7 @@ impl Keeper {
         let (source, told) = (Arc::clone(&self.shared.source), self.shared.told.clone());
         self.tasks.spawn(async move {
             let outcome = source.read(&wanted, &how).await;
-            let ended = Told::Read {
+            let ended = ReadReport::Read {
                 wanted,
                 fresh,
                 outcome,
@@ -291,15 +291,15 @@ impl Keeper {
         });
     }
 
-    fn hear(&mut self, told: Told) {
+    fn hear(&mut self, told: ReadReport) {
         match told {
-            Told::Read {
+            ReadReport::Read {
                 wanted,
                 fresh,
                 outcome,
             } => self.end(wanted, fresh, outcome),
-            Told::Contact(last_contact) => self.contact(last_contact),
-            Told::Followed {
+            ReadReport::Contact(last_contact) => self.contact(last_contact),
+            ReadReport::Followed {
                 wanted,
                 life,
                 last_contact,
@@ -322,7 +322,7 @@ impl Keeper {
 
     /// What a server says of a view is not taken in: what is held is too old to be answered, and the
     /// next query reads it anew.
-    fn give_up(&mut self, wanted: &Wanted) {
+    fn give_up(&mut self, wanted: &ViewKey) {
         if !is_pinned(wanted)
             && let Err(error) = self.remove(wanted)
         {
@@ -331,7 +331,7 @@ impl Keeper {
     }
 
     /// A read has ended that somebody waited for.
-    fn end(&mut self, wanted: Wanted, fresh: bool, outcome: Result<Picture, MethodError>) {
+    fn end(&mut self, wanted: ViewKey, fresh: bool, outcome: Result<Picture, MethodError>) {
         self.budget.end();
         let key = (wanted, fresh);
         let Some(waiting) = self.reading.remove(&key) else {
@@ -370,7 +370,7 @@ impl Keeper {
     }
 
     /// Takes in what a server says. Once this returns, DNS sees it.
-    fn take(&mut self, wanted: &Wanted, picture: Picture) -> Result<Presence, HoldError> {
+    fn take(&mut self, wanted: &ViewKey, picture: Picture) -> Result<Presence, HoldError> {
         let now = clock::now();
         let index = picture.index;
         if let Some(view) = self.views.get_mut(wanted).filter(|view| view.told) {
@@ -395,11 +395,11 @@ impl Keeper {
             self.make_room(wanted, now)?;
         }
         match (wanted, content) {
-            (Wanted::Service(name), Content::Service(state)) => {
+            (ViewKey::Service(name), Content::Service(state)) => {
                 self.held.put_service(name, &state, index)?;
             }
             (_, Content::Node(node)) => self.held.put_node(&node, index)?,
-            (Wanted::Address(ip), Content::Owner(owner)) => {
+            (ViewKey::Address(ip), Content::Owner(owner)) => {
                 self.held.writer().set_owner(*ip, Some(owner));
             }
             (_, Content::Service(_) | Content::Owner(_)) => {}
@@ -415,7 +415,7 @@ impl Keeper {
     }
 
     /// Something does not exist (any more).
-    fn lose(&mut self, wanted: &Wanted, index: Index) -> Result<(), HoldError> {
+    fn lose(&mut self, wanted: &ViewKey, index: Index) -> Result<(), HoldError> {
         let pinned = is_pinned(wanted);
         match self.views.get_mut(wanted) {
             Some(view) if pinned => {
@@ -429,7 +429,7 @@ impl Keeper {
     }
 
     /// Begins to keep something current.
-    fn keep(&mut self, wanted: Wanted, index: Index, told: bool) {
+    fn keep(&mut self, wanted: ViewKey, index: Index, told: bool) {
         self.lives += 1;
         let stop = CancellationToken::new();
         let follower = Follower {
@@ -447,7 +447,7 @@ impl Keeper {
                 () = follower.run() => {}
             }
         });
-        self.addresses += usize::from(matches!(wanted, Wanted::Address(_)));
+        self.addresses += usize::from(matches!(wanted, ViewKey::Address(_)));
         let view = View {
             life: self.lives,
             index,
@@ -461,18 +461,18 @@ impl Keeper {
     }
 
     /// Ends a view and lets go of what it holds.
-    fn remove(&mut self, wanted: &Wanted) -> Result<(), HoldError> {
+    fn remove(&mut self, wanted: &ViewKey) -> Result<(), HoldError> {
         if self.views.remove(wanted).is_some() {
-            self.addresses -= usize::from(matches!(wanted, Wanted::Address(_)));
+            self.addresses -= usize::from(matches!(wanted, ViewKey::Address(_)));
         }
         self.let_go(wanted)
     }
 
-    fn let_go(&mut self, wanted: &Wanted) -> Result<(), HoldError> {
+    fn let_go(&mut self, wanted: &ViewKey) -> Result<(), HoldError> {
         match wanted {
-            Wanted::Service(name) => self.held.drop_service(name),
-            Wanted::Node(name) => self.held.drop_node(name),
-            Wanted::Address(ip) => {
+            ViewKey::Service(name) => self.held.drop_service(name),
+            ViewKey::Node(name) => self.held.drop_node(name),
+            ViewKey::Address(ip) => {
                 self.held.writer().set_owner(*ip, None);
                 Ok(())
             }
@@ -480,8 +480,8 @@ impl Keeper {
     }
 
     /// Where there are too many views, those go that were not used for the longest time.
-    fn make_room(&mut self, wanted: &Wanted, now: Instant) -> Result<(), HoldError> {
-        let is_address = matches!(wanted, Wanted::Address(_));
+    fn make_room(&mut self, wanted: &ViewKey, now: Instant) -> Result<(), HoldError> {
+        let is_address = matches!(wanted, ViewKey::Address(_));
         let (count, most) = if is_address {
             (self.addresses, self.config.addresses_max)
         } else {
@@ -493,7 +493,7 @@ impl Keeper {
         self.note_used(now);
         let views = self.views.iter();
         let views = views.filter(|(it, _)| !is_pinned(it));
-        let views = views.filter(|(it, _)| !is_address || matches!(it, Wanted::Address(_)));
+        let views = views.filter(|(it, _)| !is_address || matches!(it, ViewKey::Address(_)));
         let mut oldest: Vec<_> = views.map(|(it, view)| (view.used, it.clone())).collect();
         oldest.sort_unstable_by_key(|(used, _)| *used);
         let going = (count - most + 1).max(most / EVICTED_SHARE);
@@ -515,8 +515,8 @@ impl Keeper {
         let config = &self.config;
         let views = self.views.iter().filter(|(wanted, view)| {
             let most = match wanted {
-                Wanted::Address(_) => config.address_unused_max,
-                Wanted::Service(_) | Wanted::Node(_) => config.unused_max,
+                ViewKey::Address(_) => config.address_unused_max,
+                ViewKey::Service(_) | ViewKey::Node(_) => config.unused_max,
             };
             !is_pinned(wanted) && now - view.used > most
         });
@@ -533,15 +533,15 @@ impl Keeper {
         let dns = self.reader.dns();
         for (wanted, view) in &mut self.views {
             let used = match wanted {
-                Wanted::Service(name) => {
+                ViewKey::Service(name) => {
                     let slot = dns.service(&name.folded());
                     slot.is_some_and(|slot| slot.take_used())
                 }
-                Wanted::Node(name) => {
+                ViewKey::Node(name) => {
                     let slot = dns.node(&name.folded());
                     slot.is_some_and(|slot| slot.take_used())
                 }
-                Wanted::Address(ip) => dns.take_owner_used(*ip),
+                ViewKey::Address(ip) => dns.take_owner_used(*ip),
             };
             if used {
                 view.used = now;
@@ -551,8 +551,8 @@ impl Keeper {
 }
 
 /// The view that is always there.
-fn is_pinned(wanted: &Wanted) -> bool {
-    matches!(wanted, Wanted::Service(name) if name.as_str() == SERVERS_SERVICE)
+fn is_pinned(wanted: &ViewKey) -> bool {
+    matches!(wanted, ViewKey::Service(name) if name.as_str() == SERVERS_SERVICE)
 }
 
 fn tell(

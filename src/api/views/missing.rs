@@ -6,20 +6,20 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::Wanted;
+use super::ViewKey;
 
 /// The table.
 #[derive(Debug)]
-pub(super) struct Missing {
+pub(super) struct NegativeCache {
     /// Until when each is believed.
-    until: HashMap<Wanted, Instant>,
+    until: HashMap<ViewKey, Instant>,
     /// The same in the order in which they end; an entry whose time is another one now is old.
-    order: VecDeque<(Instant, Wanted)>,
+    order: VecDeque<(Instant, ViewKey)>,
     entries_max: usize,
     time: Duration,
 }
 
-impl Missing {
+impl NegativeCache {
     /// An empty table that believes each of up to `entries_max` for `time`.
     pub(super) fn new(entries_max: usize, time: Duration) -> Self {
         Self {
@@ -31,12 +31,12 @@ impl Missing {
     }
 
     /// Whether `wanted` is known not to exist.
-    pub(super) fn holds(&self, wanted: &Wanted, now: Instant) -> bool {
+    pub(super) fn holds(&self, wanted: &ViewKey, now: Instant) -> bool {
         self.until.get(wanted).is_some_and(|until| *until > now)
     }
 
     /// A server says that it does not exist. The oldest goes where there are too many.
-    pub(super) fn put(&mut self, wanted: Wanted, now: Instant) {
+    pub(super) fn put(&mut self, wanted: ViewKey, now: Instant) {
         self.sweep(now);
         let until = now + self.time;
         if self.until.get(&wanted) == Some(&until) {
@@ -50,7 +50,7 @@ impl Missing {
     }
 
     /// It exists.
-    pub(super) fn remove(&mut self, wanted: &Wanted) {
+    pub(super) fn remove(&mut self, wanted: &ViewKey) {
         self.until.remove(wanted);
     }
 
@@ -80,13 +80,13 @@ mod tests {
     use super::*;
     use crate::clock;
 
-    fn name(number: usize) -> Wanted {
-        Wanted::Service(format!("n{number}").parse().unwrap())
+    fn name(number: usize) -> ViewKey {
+        ViewKey::Service(format!("n{number}").parse().unwrap())
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_name_is_believed_to_be_missing_for_its_time() {
-        let mut missing = Missing::new(4, Duration::from_secs(1));
+        let mut missing = NegativeCache::new(4, Duration::from_secs(1));
         missing.put(name(1), clock::now());
         assert!(missing.holds(&name(1), clock::now()));
         tokio::time::advance(Duration::from_secs(1)).await;
@@ -97,7 +97,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_table_is_bounded_and_the_oldest_goes() {
-        let mut missing = Missing::new(4, Duration::from_secs(1));
+        let mut missing = NegativeCache::new(4, Duration::from_secs(1));
         for number in 0..100 {
             missing.put(name(number), clock::now());
             tokio::time::advance(Duration::from_millis(1)).await;

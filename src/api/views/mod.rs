@@ -2,7 +2,7 @@
 //! later queries are answered from memory.
 //!
 //! Owns the client agent's one catalog `Writer`. A name that is wanted for the first time is one
-//! stale read, shared by all who ask. If it exists, it becomes a view: a blocking read tells every
+//! stale read, shared by all who ask. If it exists, it becomes a view: a long poll tells every
 //! change (`follow`), until nobody has asked for ten minutes. What does not exist is believed for a
 //! second, in a table of its own (`missing`). One task (`keeper`) decides all of this; `held` puts
 //! the pictures that servers gave together in the catalog. The view of `consul` is always there:
@@ -37,11 +37,11 @@ use crate::task::Tasks;
 use crate::types::{NodeName, ServiceName};
 
 use self::keeper::{Ask, Keeper};
-pub(super) use self::source::{CONTACT_MAX, Content, How, Picture, Reading, Source};
+pub(super) use self::source::{CONTACT_MAX, Content, Picture, PictureFuture, ReadOptions, Source};
 
 /// What DNS may want.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Wanted {
+pub enum ViewKey {
     /// All instances of a service.
     Service(ServiceName),
     /// A node.
@@ -50,7 +50,7 @@ pub enum Wanted {
     Address(IpAddr),
 }
 
-impl fmt::Display for Wanted {
+impl fmt::Display for ViewKey {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Service(name) => write!(formatter, "service {:?}", name.as_str()),
@@ -138,7 +138,7 @@ impl Default for Config {
 }
 
 /// Is told how old what a server answered from is.
-type Heard = Arc<dyn Fn(Duration) + Send + Sync>;
+type ContactCallback = Arc<dyn Fn(Duration) + Send + Sync>;
 
 /// What the views are made of.
 pub(super) struct Start {
@@ -146,7 +146,7 @@ pub(super) struct Start {
     /// Reads what `writer` writes.
     pub(super) reader: Reader,
     pub(super) source: Arc<dyn Source>,
-    pub(super) heard: Heard,
+    pub(super) heard: ContactCallback,
 }
 
 /// The door to the views; clones lead to the same.
@@ -170,7 +170,7 @@ impl Views {
     ///
     /// # Errors
     /// [`WantError`].
-    pub async fn want(&self, wanted: Wanted) -> Result<Presence, WantError> {
+    pub async fn want(&self, wanted: ViewKey) -> Result<Presence, WantError> {
         self.ask(wanted, false).await
     }
 
@@ -178,7 +178,7 @@ impl Views {
     ///
     /// # Errors
     /// [`WantError`].
-    pub async fn want_fresh(&self, wanted: Wanted) -> Result<Presence, WantError> {
+    pub async fn want_fresh(&self, wanted: ViewKey) -> Result<Presence, WantError> {
         self.ask(wanted, true).await
     }
 
@@ -187,7 +187,7 @@ impl Views {
         self.woken.send_replace(());
     }
 
-    async fn ask(&self, wanted: Wanted, fresh: bool) -> Result<Presence, WantError> {
+    async fn ask(&self, wanted: ViewKey, fresh: bool) -> Result<Presence, WantError> {
         let (answer, answered) = oneshot::channel();
         let ask = Ask {
             wanted,

@@ -5,9 +5,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Wanted;
+use super::ViewKey;
 use crate::api::MethodError;
-use crate::rpc::Pending;
+use crate::rpc::BoxFuture;
 use crate::store::catalog::Catalog;
 use crate::store::catalog::state::AddressOwner;
 use crate::types::{Consistency, Index, Node};
@@ -17,7 +17,7 @@ pub(in crate::api) const CONTACT_MAX: Duration = Duration::from_secs(5);
 
 /// How a read is made.
 #[derive(Clone, Debug)]
-pub(in crate::api) struct How {
+pub(in crate::api) struct ReadOptions {
     /// How fresh it must be.
     pub(in crate::api) consistency: Consistency,
     /// It waits for an index above this one, unless that is zero.
@@ -63,13 +63,13 @@ impl Picture {
 }
 
 /// A read under way.
-pub(in crate::api) type Reading<'a> =
+pub(in crate::api) type PictureFuture<'a> =
     Pin<Box<dyn Future<Output = Result<Picture, MethodError>> + Send + 'a>>;
 
 /// Whoever can be asked: servers, or what stands for them in tests.
 pub(in crate::api) trait Source: Debug + Send + Sync + 'static {
     /// Reads one thing.
-    fn read<'a>(&'a self, wanted: &'a Wanted, how: &'a How) -> Reading<'a>;
+    fn read<'a>(&'a self, wanted: &'a ViewKey, how: &'a ReadOptions) -> PictureFuture<'a>;
 
     /// Waits up to `wait` until `consul` has an index above `index`, or the server knows no leader.
     /// Gives a picture without content; `None` if no answer comes within `limit` more, or the servers
@@ -79,5 +79,5 @@ pub(in crate::api) trait Source: Debug + Send + Sync + 'static {
         index: Index,
         wait: Duration,
         limit: Duration,
-    ) -> Pending<'_, Option<Picture>>;
+    ) -> BoxFuture<'_, Option<Picture>>;
 }

@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 
 use super::*;
 use crate::clock;
-use crate::rpc::Pending;
+use crate::rpc::BoxFuture;
 use crate::store::catalog::fragment::{Fragment, Stamps};
 use crate::store::catalog::state::AddressOwner;
 use crate::store::open_client;
@@ -43,17 +43,17 @@ impl Servers {
         self.changed.notify_waiters();
     }
 
-    fn picture(&self, wanted: &Wanted) -> Picture {
+    fn picture(&self, wanted: &ViewKey) -> Picture {
         let last = Index(self.index.lock().unwrap().max(1));
         let ports = self.ports.lock().unwrap();
         let content = match wanted {
-            Wanted::Service(name) => ports
+            ViewKey::Service(name) => ports
                 .get(name)
                 .map(|(port, index)| (Content::Service(Box::new(state_of(name, *port))), *index)),
-            Wanted::Node(name) => {
+            ViewKey::Node(name) => {
                 (name.as_str() == "n1").then(|| (Content::Node(Arc::new(node())), Index(1)))
             }
-            Wanted::Address(ip) => {
+            ViewKey::Address(ip) => {
                 let owner = AddressOwner::Node("n1".parse().unwrap());
                 (*ip == IpAddr::from([10, 0, 0, 1])).then_some((Content::Owner(owner), Index(1)))
             }
@@ -66,7 +66,7 @@ impl Servers {
         }
     }
 
-    async fn answer(&self, wanted: &Wanted, how: &How) -> Result<Picture, MethodError> {
+    async fn answer(&self, wanted: &ViewKey, how: &ReadOptions) -> Result<Picture, MethodError> {
         let count = if how.follows {
             &self.follows
         } else {
@@ -92,11 +92,16 @@ impl Servers {
 }
 
 impl Source for Servers {
-    fn read<'a>(&'a self, wanted: &'a Wanted, how: &'a How) -> Reading<'a> {
+    fn read<'a>(&'a self, wanted: &'a ViewKey, how: &'a ReadOptions) -> PictureFuture<'a> {
         Box::pin(self.answer(wanted, how))
     }
 
-    fn heartbeat(&self, index: Index, wait: Duration, _: Duration) -> Pending<'_, Option<Picture>> {
+    fn heartbeat(
+        &self,
+        index: Index,
+        wait: Duration,
+        _: Duration,
+    ) -> BoxFuture<'_, Option<Picture>> {
         self.heartbeats.fetch_add(1, Ordering::Relaxed);
         let until = clock::now() + wait;
         Box::pin(async move {
@@ -207,8 +212,8 @@ impl World {
     }
 }
 
-fn service(name: &str) -> Wanted {
-    Wanted::Service(name.parse().unwrap())
+fn service(name: &str) -> ViewKey {
+    ViewKey::Service(name.parse().unwrap())
 }
 
 async fn pass(time: Duration) {
@@ -289,18 +294,18 @@ async fn nodes_and_owners_of_addresses_are_views_too() {
     let world = World::new(Config::default());
     let (n1, n2) = ("n1".parse().unwrap(), "n2".parse().unwrap());
     assert_eq!(
-        world.views.want(Wanted::Node(n1)).await,
+        world.views.want(ViewKey::Node(n1)).await,
         Ok(Presence::Present)
     );
     assert_eq!(
-        world.views.want(Wanted::Node(n2)).await,
+        world.views.want(ViewKey::Node(n2)).await,
         Ok(Presence::Missing)
     );
     assert!(world.reader.dns().node(b"n1").is_some());
     let ip = IpAddr::from([10, 0, 0, 1]);
     assert_eq!(world.reader.dns().owner_of(ip), None, "nobody has said so");
     assert_eq!(
-        world.views.want(Wanted::Address(ip)).await,
+        world.views.want(ViewKey::Address(ip)).await,
         Ok(Presence::Present)
     );
     assert!(world.reader.dns().owner_of(ip).is_some());

@@ -101,7 +101,7 @@ fn texts(list: Option<Vec<Text<'_>>>) -> Vec<Arc<str>> {
 }
 
 fn checked(weights: Option<(i64, i64)>) -> Weights {
-    let weights = weights.map(|(passing, warning)| Weights::checked(passing, warning));
+    let weights = weights.map(|(passing, warning)| Weights::validated(passing, warning));
     weights.and_then(Result::ok).unwrap_or_default()
 }
 

@@ -151,12 +151,12 @@ async fn serve(config: &Config, log: logging::Access, gate: &Gate) -> Result<u8>
     print("==> herald agent running!\n");
     let asked = tokio::select! {
         asked = signals.wait(leave, || drop(agent.reload())) => asked,
-        end = agent.ended() => Asked::of(end),
+        end = agent.ended() => StopRequest::of(end),
     };
     let caught = clock::now();
     let mut code = match asked {
-        Asked::Stop { code } => code,
-        Asked::Leave => depart(&agent, &mut signals).await,
+        StopRequest::Stop { code } => code,
+        StopRequest::Leave => depart(&agent, &mut signals).await,
     };
     let forced = signals.another(caught);
     let stopped = tokio::select! {
@@ -175,7 +175,7 @@ async fn serve(config: &Config, log: logging::Access, gate: &Gate) -> Result<u8>
 
 /// How an agent is to end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Asked {
+enum StopRequest {
     /// It takes leave of the other members first.
     Leave,
     /// At once.
@@ -185,7 +185,7 @@ enum Asked {
     },
 }
 
-impl Asked {
+impl StopRequest {
     /// What an end asks for that no signal has brought.
     fn of(end: End) -> Self {
         match end {
@@ -245,13 +245,13 @@ impl Signals {
 
     /// Waits for a signal that ends the agent and returns how. Calls `reload` for each that asks for
     /// it.
-    async fn wait(&mut self, leave: Leave, reload: impl Fn()) -> Asked {
+    async fn wait(&mut self, leave: Leave, reload: impl Fn()) -> StopRequest {
         // An agent that stops as it was told to has not failed, whether it leaves or not.
         let asked = |leaves: bool| {
             if leaves {
-                Asked::Leave
+                StopRequest::Leave
             } else {
-                Asked::Stop { code: 0 }
+                StopRequest::Stop { code: 0 }
             }
         };
         loop {

@@ -58,7 +58,7 @@ pub(in crate::cli) struct Options {
     /// Make no node id of the host: it never is.
     #[arg(long, hide = true, num_args = 0..=1)]
     disable_host_node_id: Option<bool>,
-    /// How long a blocking read waits that names no time. Default 300s.
+    /// How long a long poll waits that names no time. Default 300s.
     #[arg(long, value_name = "duration")]
     default_query_time: Option<String>,
     /// Development mode: one server in memory on 127.0.0.1.
@@ -124,7 +124,7 @@ pub(in crate::cli) struct Options {
     /// How much to log: trace, debug, info, warn or error.
     #[arg(long, value_name = "level")]
     log_level: Option<String>,
-    /// How long a blocking read may wait. Default 600s.
+    /// How long a long poll may wait. Default 600s.
     #[arg(long, value_name = "duration")]
     max_query_time: Option<String>,
     /// Name of this node. Default: the host's name.

@@ -118,7 +118,7 @@ impl Parser<'_> {
         depth: usize,
     ) -> Result<Entry, Problem> {
         // Each label is a level of its own.
-        self.check_depth(line, depth.saturating_add(labels.len()))?;
+        self.validate_depth(line, depth.saturating_add(labels.len()))?;
         let entries = self.items(&Token::Close, depth + labels.len());
         let mut node = Node {
             place: self.place(line),
@@ -171,7 +171,7 @@ impl Parser<'_> {
 
     fn value(&mut self, depth: usize) -> Result<Node, Problem> {
         let (token, line) = self.take()?;
-        self.check_depth(line, depth)?;
+        self.validate_depth(line, depth)?;
         let value = match token {
             Token::Text(text) => Value::Text(text),
             Token::Number(number) => Value::Number(number),
@@ -214,7 +214,7 @@ impl Parser<'_> {
         Entry::new(key, self.place(line), node)
     }
 
-    fn check_depth(&self, line: usize, depth: usize) -> Result<(), Problem> {
+    fn validate_depth(&self, line: usize, depth: usize) -> Result<(), Problem> {
         if depth > DEPTH_MAX {
             let message = format!("nested deeper than {DEPTH_MAX} levels");
             return Err(self.problem(line, message));

@@ -40,7 +40,7 @@ pub(super) fn expand(text: &str, interfaces: &[Interface]) -> Result<String, Str
 }
 
 /// What a part of a template passes on.
-enum Passed {
+enum PipeValue {
     Interfaces(Vec<Interface>),
     Text(String),
 }
@@ -56,19 +56,19 @@ fn evaluate(template: &str, interfaces: &[Interface]) -> Result<String, String> 
         };
         passed = Some(match passed {
             None => source(name, arguments, interfaces)?,
-            Some(Passed::Interfaces(found)) => stage(name, arguments, found)?,
-            Some(Passed::Text(_)) => return Err(format!("{name} takes interfaces, not a text")),
+            Some(PipeValue::Interfaces(found)) => stage(name, arguments, found)?,
+            Some(PipeValue::Text(_)) => return Err(format!("{name} takes interfaces, not a text")),
         });
     }
     match passed {
         None => Err("it is empty".to_owned()),
-        Some(Passed::Interfaces(_)) => {
+        Some(PipeValue::Interfaces(_)) => {
             Err("it ends with interfaces: add | attr \"address\"".to_owned())
         }
-        Some(Passed::Text(text)) if text.is_empty() => {
+        Some(PipeValue::Text(text)) if text.is_empty() => {
             Err("no address of this machine fits".to_owned())
         }
-        Some(Passed::Text(text)) => Ok(text),
+        Some(PipeValue::Text(text)) => Ok(text),
     }
 }
 
@@ -139,8 +139,8 @@ fn quoted(letters: &mut impl Iterator<Item = char>, quote: char) -> Result<Strin
 }
 
 /// What a template begins with.
-fn source(name: &str, arguments: &[Word], all: &[Interface]) -> Result<Passed, String> {
-    let interfaces = |found| Ok(Passed::Interfaces(found));
+fn source(name: &str, arguments: &[Word], all: &[Interface]) -> Result<PipeValue, String> {
+    let interfaces = |found| Ok(PipeValue::Interfaces(found));
     match (name, arguments) {
         ("GetAllInterfaces", []) => interfaces(all.to_vec()),
         ("GetDefaultInterfaces", []) => {
@@ -165,7 +165,7 @@ fn source(name: &str, arguments: &[Word], all: &[Interface]) -> Result<Passed, S
 }
 
 /// What a template goes on with.
-fn stage(name: &str, arguments: &[Word], mut found: Vec<Interface>) -> Result<Passed, String> {
+fn stage(name: &str, arguments: &[Word], mut found: Vec<Interface>) -> Result<PipeValue, String> {
     match (name, arguments) {
         ("include", [Word::Text(by), Word::Text(value)]) => {
             let fits = filter(by, value)?;
@@ -180,14 +180,14 @@ fn stage(name: &str, arguments: &[Word], mut found: Vec<Interface>) -> Result<Pa
         ("offset", [Word::Name(count)]) => drop(found.drain(..number(count)?.min(found.len()))),
         ("attr", [Word::Text(name)]) => {
             let value = found.first().map(|own| attribute(own, name)).transpose()?;
-            return Ok(Passed::Text(value.unwrap_or_default()));
+            return Ok(PipeValue::Text(value.unwrap_or_default()));
         }
         ("join", [Word::Text(name), Word::Text(separator)]) => {
             return join(&found, name, separator);
         }
         _ => return Err(unsupported(name, arguments)),
     }
-    Ok(Passed::Interfaces(found))
+    Ok(PipeValue::Interfaces(found))
 }
 
 fn unsupported(name: &str, arguments: &[Word]) -> String {
@@ -228,15 +228,15 @@ fn by_type_and_size(left: &Interface, right: &Interface) -> Ordering {
     by_type.then_with(|| left.compare_size(right))
 }
 
-fn first(found: &[Interface]) -> Passed {
+fn first(found: &[Interface]) -> PipeValue {
     let address = found.first().map(|own| own.address.to_string());
-    Passed::Text(address.unwrap_or_default())
+    PipeValue::Text(address.unwrap_or_default())
 }
 
-fn join(found: &[Interface], name: &str, separator: &str) -> Result<Passed, String> {
+fn join(found: &[Interface], name: &str, separator: &str) -> Result<PipeValue, String> {
     let values = found.iter().map(|own| attribute(own, name));
     let values: Vec<String> = values.collect::<Result<_, _>>()?;
-    Ok(Passed::Text(values.join(separator)))
+    Ok(PipeValue::Text(values.join(separator)))
 }
 
 fn attribute(own: &Interface, name: &str) -> Result<String, String> {

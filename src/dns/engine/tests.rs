@@ -17,14 +17,14 @@ use super::*;
 use crate::clock;
 use crate::dns::StaticZones;
 use crate::dns::config::{SlowLimits, TcpLimits};
-use crate::dns::handler::{Asked, Received, Reply, Transport};
+use crate::dns::handler::{QuerySummary, ReceivedQuery, Reply, Transport};
 use crate::dns::static_zones::Answer;
 
 /// Says yes to everything: the query comes back as a response.
 struct Identity;
 
 impl Handler for Identity {
-    fn handle(&mut self, received: &Received, buffer: &mut [u8]) -> Reply {
+    fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply {
         if buffer[2] & 0x80 != 0 {
             return Reply::Drop;
         }
@@ -37,11 +37,11 @@ impl Handler for Identity {
 struct Hand;
 
 impl Handler for Hand {
-    fn handle(&mut self, _: &Received, _: &mut [u8]) -> Reply {
+    fn handle(&mut self, _: &ReceivedQuery, _: &mut [u8]) -> Reply {
         Reply::Slow
     }
 
-    fn handle_alone(&mut self, received: &Received, buffer: &mut [u8]) -> Reply {
+    fn handle_alone(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply {
         if received.length < 20 {
             return Reply::Slow;
         }
@@ -53,11 +53,11 @@ impl Handler for Hand {
 
 /// Leaves everything to the slow path, whose answers are stale; asked for SRV, whatever it is.
 #[derive(Default)]
-struct Stale(Asked);
+struct Stale(QuerySummary);
 
 impl Handler for Stale {
-    fn handle(&mut self, _: &Received, _: &mut [u8]) -> Reply {
-        self.0 = Asked {
+    fn handle(&mut self, _: &ReceivedQuery, _: &mut [u8]) -> Reply {
+        self.0 = QuerySummary {
             qtype: Some(33),
             stale: false,
             partial: false,
@@ -65,12 +65,12 @@ impl Handler for Stale {
         Reply::Slow
     }
 
-    fn handle_alone(&mut self, received: &Received, buffer: &mut [u8]) -> Reply {
+    fn handle_alone(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply {
         self.0.stale = true;
         Identity.handle(received, buffer)
     }
 
-    fn asked(&self) -> Asked {
+    fn asked(&self) -> QuerySummary {
         self.0
     }
 }
@@ -82,7 +82,7 @@ struct Gate {
 }
 
 impl Handler for Gate {
-    fn handle(&mut self, received: &Received, buffer: &mut [u8]) -> Reply {
+    fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply {
         self.met.send(()).unwrap();
         self.leave.lock().unwrap().recv().unwrap();
         Identity.handle(received, buffer)
@@ -93,7 +93,7 @@ impl Handler for Gate {
 struct Toil;
 
 impl Handler for Toil {
-    fn handle(&mut self, received: &Received, buffer: &mut [u8]) -> Reply {
+    fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply {
         std::thread::sleep(Duration::from_millis(1));
         Identity.handle(received, buffer)
     }
@@ -106,7 +106,7 @@ struct Fragile {
 }
 
 impl Handler for Fragile {
-    fn handle(&mut self, received: &Received, buffer: &mut [u8]) -> Reply {
+    fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply {
         self.broken |= buffer[1] == 13;
         assert!(!self.broken, "as the test wants");
         Identity.handle(received, buffer)
@@ -771,7 +771,7 @@ mod slow {
         let octets = question("big.limits.test.", RecordType::A, Some(4_096));
         let settings = Help::from(zones.clone()).settings.load_full();
         for (client, truncated) in [("127.0.0.1", false), ("192.0.2.1", true)] {
-            let received = Received {
+            let received = ReceivedQuery {
                 length: octets.len(),
                 transport: Transport::Udp,
                 source: SocketAddr::new(client.parse().unwrap(), 5_353),

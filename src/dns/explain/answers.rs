@@ -11,9 +11,9 @@ use crate::clock;
 
 use super::super::answer::{Responder, Sources};
 use super::super::batch::OCTETS_MAX;
-use super::super::behind::Known;
+use super::super::behind::ConfirmedNames;
 use super::super::encode::rtype;
-use super::super::handler::{Handler, Received, Reply, Transport};
+use super::super::handler::{Handler, ReceivedQuery, Reply, Transport};
 use super::super::question::CLASS_IN;
 use super::super::settings::Settings;
 use super::super::slow::Help;
@@ -103,7 +103,7 @@ async fn ask(
     client: &Client,
 ) -> Vec<u8> {
     let query = query(question, client.edns);
-    let received = Received {
+    let received = ReceivedQuery {
         length: query.len(),
         transport: client.transport,
         source: ASKER,
@@ -124,11 +124,12 @@ async fn ask(
         Answer::Failed => return Vec::new(),
         Answer::NotCovered => {}
     }
-    let attempt = |known: &Known| match responder.handle_knowing(&received, &mut buffer, known) {
-        Reply::Send(octets) => Ok(buffer.get(..octets).map(<[u8]>::to_vec)),
-        Reply::Drop => Ok(None),
-        Reply::Slow => responder.lacks().map_or(Ok(None), Err),
-    };
+    let attempt =
+        |known: &ConfirmedNames| match responder.handle_knowing(&received, &mut buffer, known) {
+            Reply::Send(octets) => Ok(buffer.get(..octets).map(<[u8]>::to_vec)),
+            Reply::Drop => Ok(None),
+            Reply::Slow => responder.lacks().map_or(Ok(None), Err),
+        };
     let settled = help.behind.settle(clock::now() + ASK, attempt).await;
     settled.unwrap_or_default()
 }

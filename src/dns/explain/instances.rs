@@ -15,7 +15,7 @@ use crate::types::{CheckId, NODE_MAINTENANCE, ServiceName, Status};
 use super::super::encode::rtype;
 use super::super::settings::Settings;
 use super::INSTANCES_MAX;
-use super::rule::Denoted;
+use super::rule::NamedService;
 
 /// Most checks that are named for one instance.
 const CHECKS_MAX: usize = 8;
@@ -26,8 +26,8 @@ const CHARACTERS_MAX: usize = 512;
 const UNREACHED: &str = "the servers cannot reach the agent of its node";
 
 /// What is asked of a service.
-pub(super) struct Asked<'a> {
-    pub(super) denoted: &'a Denoted,
+pub(super) struct ServiceQuestion<'a> {
+    pub(super) denoted: &'a NamedService,
     pub(super) settings: &'a Settings,
     pub(super) qtype: u16,
     pub(super) type_text: String,
@@ -76,7 +76,7 @@ impl Instances {
 
 /// Goes through all instances of the service; `None` if there is none of that name. Keeps what is
 /// shown and one entry for each record, however many instances there are.
-pub(super) fn report(state: &Catalog, asked: &Asked<'_>) -> Option<Instances> {
+pub(super) fn report(state: &Catalog, asked: &ServiceQuestion<'_>) -> Option<Instances> {
     let name: ServiceName = asked.denoted.name.parse().ok()?;
     let service = state.service(&name)?;
     let candidates = || {
@@ -202,7 +202,7 @@ impl fmt::Display for Record {
     }
 }
 
-impl Asked<'_> {
+impl ServiceQuestion<'_> {
     /// The view of an instance that the name denotes and that may be answered, or why not.
     fn consider(&self, node: &NodeEntry, instance: &Instance) -> Result<Arc<InstanceView>, String> {
         let lacks = |tag: &&String| !instance.service.has_tag(tag);

@@ -210,7 +210,7 @@ impl Explainer {
         let loaded = sources.freshness.is_loaded().then_some(&*state.catalog);
         let rule = rule::find(&context, &mut tools, loaded, &name);
         let instances = rule.service.as_ref().and_then(|denoted| {
-            let asked = instances::Asked {
+            let asked = instances::ServiceQuestion {
                 denoted,
                 settings: &settings,
                 qtype: question.qtype(),

@@ -9,7 +9,7 @@ use crate::types::NodeName;
 use super::super::answer::{Context, Tools};
 use super::super::encode::rtype;
 use super::super::lookup::{self, Absence};
-use super::super::name::{Dotted, Name};
+use super::super::name::{DottedName, Name};
 use super::super::reverse::{self, Reverse};
 use super::super::settings::{Home, Settings, Zone};
 use super::super::subject::{Flaw, Subject};
@@ -24,7 +24,7 @@ const NOT_LOADED: &str = "not known: this agent has no state of the catalog yet"
 pub(super) struct Rule {
     pub(super) word: &'static str,
     pub(super) meaning: String,
-    pub(super) service: Option<Denoted>,
+    pub(super) service: Option<NamedService>,
     pub(super) node: Option<String>,
     pub(super) ttl: Option<Ttl>,
     pub(super) notes: Vec<String>,
@@ -32,7 +32,7 @@ pub(super) struct Rule {
 
 /// The service that a name denotes or would denote.
 #[derive(Debug)]
-pub(super) struct Denoted {
+pub(super) struct NamedService {
     /// In registered spelling, where it is registered.
     pub(super) name: String,
     /// Tags that an instance must all have, in lower case.
@@ -168,7 +168,7 @@ fn complaint(flaw: Flaw, settings: &Settings) -> String {
 }
 
 fn node_name(settings: &Settings, tools: &mut Tools, state: &Catalog, wire: &[u8]) -> Rule {
-    let mut dotted = Dotted::default();
+    let mut dotted = DottedName::default();
     let joined = dotted.join(wire).map(text_of);
     let asked = joined.unwrap_or_default();
     let found = asked.parse::<NodeName>().ok();
@@ -238,7 +238,7 @@ fn service_name(
                 let note = format!("no service is named {asked:?}: - is read as _");
                 rule.notes.push(note);
             }
-            rule.service = Some(Denoted {
+            rule.service = Some(NamedService {
                 name: service.to_owned(),
                 tags,
                 implied,
@@ -278,7 +278,7 @@ fn missing_service(
     };
     let meaning = format!("{}: there are none", instances_of(&service, &tags));
     let mut rule = Rule::new("tag", meaning).with_negative_ttl(settings);
-    rule.service = Some(Denoted {
+    rule.service = Some(NamedService {
         name: entry.name.to_string(),
         tags,
         implied,

@@ -137,19 +137,19 @@ impl Settings {
         let catalog_zones = catalog_zones(&options, &datacenter_label)?;
         let slow_zones = slow_zones(&options.slow_zones)?;
         let (service_ttl_exact, service_ttl_prefix) = service_ttls(&options.service_ttl)?;
-        check_range(
+        validate_range(
             "dns_config.udp_answer_limit",
             options.udp_answer_limit,
             1,
             usize::MAX,
         )?;
-        check_range(
+        validate_range(
             "dns_config.udp_response_max",
             options.udp_response_max.unwrap_or(UDP_OCTETS_MAX).into(),
             UDP_OCTETS_MIN.into(),
             UDP_OCTETS_MAX.into(),
         )?;
-        check_range(
+        validate_range(
             "the EDNS size",
             options.edns_size.into(),
             UDP_OCTETS_MIN.into(),
@@ -407,7 +407,7 @@ fn soa_timers(soa: &Soa) -> Result<([u8; 16], u32), SettingsError> {
     Ok((timers, seconds("dns_config.soa.min_ttl", soa.min_ttl)?))
 }
 
-fn check_range(
+fn validate_range(
     key: &'static str,
     value: usize,
     min: usize,

@@ -566,7 +566,7 @@ mod chains {
 /// Rule 15.
 mod rfc8914 {
     use super::*;
-    use crate::dns::{Asked, Freshness, Handler};
+    use crate::dns::{Freshness, Handler, QuerySummary};
 
     fn with(freshness: Freshness) -> World {
         let mut world = one();
@@ -603,7 +603,7 @@ mod rfc8914 {
             world.ask(&ask(name, qtype));
             world.responder.asked()
         };
-        let srv = |stale| Asked {
+        let srv = |stale| QuerySummary {
             qtype: Some(33),
             stale,
             partial: false,
@@ -621,7 +621,7 @@ mod rfc8914 {
         let mut other = ask("n1.node.consul", "A").octets();
         other[2] |= 0x20; // Not a QUERY.
         world.raw(&other, Transport::Udp).unwrap();
-        assert_eq!(world.responder.asked(), Asked::default());
+        assert_eq!(world.responder.asked(), QuerySummary::default());
     }
 
     #[test]

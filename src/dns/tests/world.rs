@@ -10,7 +10,7 @@ use hickory_proto::rr::{RData, Record, RecordType};
 use prometheus_client::metrics::counter::Counter;
 
 use crate::dns::{
-    Freshness, Handler, Options, Received, Reply, Responder, Settings, Sources, Transport,
+    Freshness, Handler, Options, ReceivedQuery, Reply, Responder, Settings, Sources, Transport,
 };
 use crate::store::catalog::{Deregistration, Operation, Registration};
 use crate::store::{Command, Outcome, Writer, open_server};
@@ -355,7 +355,7 @@ impl World {
     pub(in crate::dns) fn ask_from(&mut self, client: IpAddr, ask: &Ask) -> Answer {
         let octets = ask.octets();
         self.buffer[..octets.len()].copy_from_slice(&octets);
-        let received = Received {
+        let received = ReceivedQuery {
             source: (client, 5353).into(),
             ..received(&octets, ask.transport)
         };
@@ -401,8 +401,8 @@ impl World {
     }
 }
 
-fn received(octets: &[u8], transport: Transport) -> Received {
-    Received {
+fn received(octets: &[u8], transport: Transport) -> ReceivedQuery {
+    ReceivedQuery {
         length: octets.len(),
         transport,
         source: SocketAddr::from(([127, 0, 0, 1], 5353)),

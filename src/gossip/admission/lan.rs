@@ -62,7 +62,7 @@ impl Lan {
             return refuse(name, &format!("part of wrong datacenter '{datacenter}'"));
         }
         match text(tags, "segment") {
-            "" => self.check_kind(candidate),
+            "" => self.validate_kind(candidate),
             segment => refuse(
                 name,
                 &format!("part of wrong segment '{segment}' (expected '')"),
@@ -71,7 +71,7 @@ impl Lan {
     }
 
     /// Refuses servers of another kind, if this agent is a server.
-    fn check_kind(&self, candidate: &Candidate<'_>) -> Result<(), Refusal> {
+    fn validate_kind(&self, candidate: &Candidate<'_>) -> Result<(), Refusal> {
         if !self.is_of_another_kind(candidate) {
             return Ok(());
         }
@@ -98,7 +98,7 @@ impl Lan {
         candidate.name == self.name && candidate.address.ip().to_canonical() == self.ip
     }
 
-    fn check_all(&self, candidates: &[Candidate<'_>]) -> Result<(), Refusal> {
+    fn validate_all(&self, candidates: &[Candidate<'_>]) -> Result<(), Refusal> {
         let mut names_by_id = HashMap::new();
         for candidate in candidates {
             self.check(candidate)?;
@@ -122,10 +122,10 @@ impl Lan {
 
 impl Admission for Lan {
     fn may_join(&self, present: &[Candidate<'_>]) -> Result<(), Refusal> {
-        self.check_all(present)
+        self.validate_all(present)
     }
     fn may_merge(&self, candidates: &[Candidate<'_>]) -> Result<(), Refusal> {
-        self.check_all(candidates)
+        self.validate_all(candidates)
     }
     fn may_enter(&self, candidate: &Candidate<'_>) -> Result<(), Refusal> {
         self.check(candidate)

@@ -17,15 +17,15 @@ const KEPT_OCTETS: usize = 2_048;
 /// The two stacks.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
-    alive: Vec<Waiting>,
-    others: Vec<Waiting>,
+    alive: Vec<QueuedMessage>,
+    others: Vec<QueuedMessage>,
     /// Buffers of messages that were taken.
     spare: Vec<Vec<u8>>,
 }
 
 /// One message, encoded.
 #[derive(Debug)]
-struct Waiting {
+struct QueuedMessage {
     from: SocketAddr,
     octets: Vec<u8>,
 }
@@ -53,13 +53,14 @@ impl Backlog {
         }
         let mut octets = self.spare.pop().unwrap_or_default();
         message.encode(&mut octets);
-        stack.push(Waiting { from, octets });
+        stack.push(QueuedMessage { from, octets });
         true
     }
 
     /// Hands over the next message. Whether there was one.
     pub(super) fn pop(&mut self, handle: impl FnOnce(SocketAddr, Message<'_>)) -> bool {
-        let Some(Waiting { from, mut octets }) = self.alive.pop().or_else(|| self.others.pop())
+        let Some(QueuedMessage { from, mut octets }) =
+            self.alive.pop().or_else(|| self.others.pop())
         else {
             return false;
         };

@@ -48,13 +48,13 @@ impl Reason {
     }
 }
 
-impl From<wire::Dropped> for Reason {
-    fn from(dropped: wire::Dropped) -> Self {
+impl From<wire::DropReason> for Reason {
+    fn from(dropped: wire::DropReason) -> Self {
         match dropped {
-            wire::Dropped::Label => Self::Label,
-            wire::Dropped::Key => Self::Key,
-            wire::Dropped::Checksum => Self::Checksum,
-            wire::Dropped::Malformed(_) => Self::Malformed,
+            wire::DropReason::Label => Self::Label,
+            wire::DropReason::Key => Self::Key,
+            wire::DropReason::Checksum => Self::Checksum,
+            wire::DropReason::Malformed(_) => Self::Malformed,
         }
     }
 }

@@ -10,7 +10,7 @@ use super::Pool;
 use super::config::is_allowed;
 use super::exchange::{ExchangeError, look, push_pull};
 use super::shared::Shared;
-use crate::gossip::serf::Remembered;
+use crate::gossip::serf::SavedState;
 use crate::gossip::transport::resolve;
 
 /// Shortest pause before somebody is joined again who was too busy.
@@ -23,7 +23,7 @@ pub type Target = String;
 
 /// What became of a join.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Joined {
+pub struct JoinOutcome {
     /// Agents that were reached.
     pub reached: usize,
     /// Why others were not.
@@ -72,8 +72,8 @@ pub fn reasons(failed: &[(Target, JoinFailure)]) -> String {
 }
 
 /// Joins `targets` one after the other.
-pub(super) async fn join(shared: &Shared, targets: &[Target], ignore_old: bool) -> Joined {
-    let mut joined = Joined::default();
+pub(super) async fn join(shared: &Shared, targets: &[Target], ignore_old: bool) -> JoinOutcome {
+    let mut joined = JoinOutcome::default();
     // Never closed; were it, there would be nothing to wait for.
     let _turn = shared.joins.acquire().await;
     for target in targets {
@@ -108,7 +108,7 @@ async fn join_one(shared: &Shared, to: SocketAddr, ignore_old: bool) -> Result<(
 }
 
 /// Joins those that were there before the restart, one after the other until one answers.
-pub(super) async fn rejoin(shared: Arc<Shared>, remembered: Remembered) {
+pub(super) async fn rejoin(shared: Arc<Shared>, remembered: SavedState) {
     for (name, address) in remembered.alive {
         if name == shared.name {
             continue;

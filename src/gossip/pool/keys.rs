@@ -34,7 +34,7 @@ pub struct KeyReport {
 
 /// All answers to a query of this node.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Asked {
+pub(super) struct QueryAnswers {
     /// Members that were asked.
     pub(super) members: usize,
     /// Who answered, and what.
@@ -42,7 +42,7 @@ pub(super) struct Asked {
 }
 
 /// What the answers say. One that cannot be read counts as an answer that says so.
-pub(super) fn report(asked: Asked) -> KeyReport {
+pub(super) fn report(asked: QueryAnswers) -> KeyReport {
     let answers = asked.answers.into_iter();
     let mut answers: Vec<_> = answers
         .map(|(from, payload)| {

@@ -29,7 +29,7 @@ use std::sync::Arc;
 use tokio::sync::{broadcast, oneshot, watch};
 
 pub use config::{Config, Scope};
-pub use join::{JoinFailure, Joined, RetryError, Target, reasons, retry_join};
+pub use join::{JoinFailure, JoinOutcome, RetryError, Target, reasons, retry_join};
 pub use keys::KeyReport;
 
 use super::admission::Admission;
@@ -151,7 +151,7 @@ impl Pool {
     /// Joins the agents at `targets`: names are looked up, each address is tried. Looks first, and
     /// joins only if the admission lets it. Takes at most the stream's deadline for each of the
     /// two.
-    pub async fn join(&self, targets: &[Target], ignore_old: bool) -> Joined {
+    pub async fn join(&self, targets: &[Target], ignore_old: bool) -> JoinOutcome {
         join::join(&self.shared, targets, ignore_old).await
     }
 

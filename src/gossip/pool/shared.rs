@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::config::Scope;
 use super::counts::Counts;
-use super::keys::Asked;
+use super::keys::QueryAnswers;
 use crate::clock;
 use crate::gossip::actions::Time;
 use crate::gossip::admission::Admission;
@@ -113,7 +113,7 @@ pub(super) enum Command {
         /// What.
         query: Query,
         /// All answers once there are no more, or why not.
-        reply: oneshot::Sender<Result<Asked, SerfError>>,
+        reply: oneshot::Sender<Result<QueryAnswers, SerfError>>,
     },
     /// Answer a key query of a member.
     AnswerKeys {

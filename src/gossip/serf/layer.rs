@@ -13,8 +13,8 @@ use super::event::Events;
 use super::former::Former;
 use super::intents::Intents;
 use super::members::{Members, Record};
-use super::query::{Asked, Heard, Pending};
-use super::{Change, Config, LamportTime, Memory, Notice, Remembered, SerfError, meta, state};
+use super::query::{InboundQueries, OwnQueries, RecentQueries};
+use super::{Change, Config, LamportTime, Memory, Notice, SavedState, SerfError, meta, state};
 use crate::gossip::actions::{Actions, Time};
 use crate::gossip::admission::{Admission, Candidate, Refusal};
 use crate::gossip::coordinate::{self, Locator};
@@ -59,9 +59,9 @@ pub(super) struct Layer {
     pub(super) event_clock: Clock,
     pub(super) query_clock: Clock,
     pub(super) events: Events,
-    pub(super) heard: Heard,
-    pub(super) pending: Pending,
-    pub(super) asked: Asked,
+    pub(super) heard: RecentQueries,
+    pub(super) pending: InboundQueries,
+    pub(super) asked: OwnQueries,
     /// The own intent is filed under this node's name: only the newest counts.
     pub(super) intent_queue: Broadcasts,
     pub(super) event_queue: Broadcasts,
@@ -95,7 +95,7 @@ impl Layer {
         swim: &swim::Config,
         own: &Node,
         admission: Arc<dyn Admission>,
-        remembered: &Remembered,
+        remembered: &SavedState,
         seed: u64,
         now: Time,
     ) -> Self {
@@ -123,9 +123,9 @@ impl Layer {
             event_clock: resume(remembered.event_clock),
             query_clock: resume(remembered.query_clock),
             events: Events::new(minimum(remembered.event_clock)),
-            heard: Heard::new(minimum(remembered.query_clock)),
-            pending: Pending::default(),
-            asked: Asked::default(),
+            heard: RecentQueries::new(minimum(remembered.query_clock)),
+            pending: InboundQueries::default(),
+            asked: OwnQueries::default(),
             intent_queue: Broadcasts::new(),
             event_queue: Broadcasts::new(),
             query_queue: Broadcasts::new(),

@@ -33,7 +33,7 @@ pub use internal::KeyAnswerError;
 pub use meta::{META_OCTETS_MAX, decode as decode_tags};
 pub use model::{
     Change, Input, KeyAnswer, KeyOperation, LamportTime, Memory, Notice, Outcome, Own, Query,
-    QueryId, Remembered, SerfError, Tags, UserEvent,
+    QueryId, SavedState, SerfError, Tags, UserEvent,
 };
 
 use self::layer::{Layer, Leave};
@@ -67,7 +67,7 @@ impl Serf {
         swim: swim::Config,
         own: Own,
         admission: Arc<dyn Admission>,
-        remembered: &Remembered,
+        remembered: &SavedState,
         seed: u64,
         now: Time,
     ) -> Result<Self, SerfError> {
@@ -242,8 +242,8 @@ impl Serf {
     ///
     /// # Errors
     /// Somebody there speaks other versions, or the other side joins and may not.
-    pub fn check_exchange(&mut self, remote: &PushPull<'_>) -> Result<(), SerfError> {
-        Ok(self.swim.check_exchange(remote, &mut self.layer)?)
+    pub fn validate_exchange(&mut self, remote: &PushPull<'_>) -> Result<(), SerfError> {
+        Ok(self.swim.validate_exchange(remote, &mut self.layer)?)
     }
 
     /// All members, this node too, in the order of their names.

@@ -285,7 +285,7 @@ pub struct Own {
 
 /// What is known from before the start.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Remembered {
+pub struct SavedState {
     /// Members that were alive, with their addresses.
     pub alive: Vec<(Name, SocketAddr)>,
     /// The clock of members.

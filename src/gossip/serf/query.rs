@@ -32,14 +32,14 @@ pub(super) const ASKED_MAX: usize = 128;
 
 /// Queries that were heard of late.
 #[derive(Debug)]
-pub(super) struct Heard {
+pub(super) struct RecentQueries {
     /// Ascending in time, none older than [`SLOTS`].
     slots: VecDeque<(LamportTime, BTreeSet<u32>)>,
     /// What is older than this is of no interest.
     minimum: LamportTime,
 }
 
-impl Heard {
+impl RecentQueries {
     pub(super) fn new(minimum: LamportTime) -> Self {
         let slots = VecDeque::new();
         Self { slots, minimum }
@@ -132,9 +132,9 @@ pub(super) struct Asker {
 
 /// Queries that the rest of the agent is to answer. The oldest makes room.
 #[derive(Debug, Default)]
-pub(super) struct Pending(VecDeque<(QueryId, Asker)>);
+pub(super) struct InboundQueries(VecDeque<(QueryId, Asker)>);
 
-impl Pending {
+impl InboundQueries {
     pub(super) fn push(&mut self, query: QueryId, asker: Asker) {
         if self.0.len() >= PENDING_MAX {
             self.0.pop_front();
@@ -160,9 +160,9 @@ struct Question {
 
 /// Queries of this node that wait for answers.
 #[derive(Debug, Default)]
-pub(super) struct Asked(BTreeMap<(LamportTime, u32), Question>);
+pub(super) struct OwnQueries(BTreeMap<(LamportTime, u32), Question>);
 
-impl Asked {
+impl OwnQueries {
     /// Whether one more may be asked.
     pub(super) fn has_room(&self) -> bool {
         self.0.len() < ASKED_MAX

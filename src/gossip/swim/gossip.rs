@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use super::delegate::Turn;
 use super::members::{Record, Slot};
 use super::room::{PART_OCTETS, write_payload};
-use super::{Leaving, Room, State, Swim};
+use super::{LeavePhase, Room, State, Swim};
 use crate::gossip::actions::Time;
 use crate::gossip::wire::{Message, Versions};
 
@@ -54,7 +54,7 @@ impl Swim {
 
     /// A round of gossip: some nodes, drawn anew each time, get a packet of what there is to tell.
     pub(super) fn gossip(&mut self, turn: &mut Turn<'_>) {
-        if self.leaving == Leaving::Telling && !self.members.has_live_others() {
+        if self.leaving == LeavePhase::Telling && !self.members.has_live_others() {
             self.leave_told(turn, true);
         }
         let Self {

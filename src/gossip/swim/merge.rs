@@ -54,12 +54,12 @@ impl Swim {
     ///
     /// # Errors
     /// Somebody there speaks other versions, or the other side joins and may not.
-    pub fn check_exchange(
+    pub fn validate_exchange(
         &self,
         remote: &PushPull<'_>,
         delegate: &mut dyn Delegate,
     ) -> Result<(), InputError> {
-        self.check_versions(&remote.nodes)?;
+        self.validate_versions(&remote.nodes)?;
         if remote.join {
             let nodes: Vec<_> = (remote.nodes.iter())
                 .filter_map(|node| self.candidate(node))
@@ -76,7 +76,7 @@ impl Swim {
         from: SocketAddr,
         remote: &PushPull<'_>,
     ) -> Result<(), InputError> {
-        self.check_exchange(remote, turn.delegate)?;
+        self.validate_exchange(remote, turn.delegate)?;
         tracing::trace!(%from, nodes = remote.nodes.len(), "state exchanged");
         let own = self.own().name.clone();
         if let Some(node) = remote.nodes.iter().find(|node| *node.name == *own) {
@@ -146,7 +146,7 @@ impl Swim {
     }
 
     /// Whether all nodes of both sides speak versions that all live ones of both sides understand.
-    fn check_versions(&self, remote: &[NodeState<'_>]) -> Result<(), InputError> {
+    fn validate_versions(&self, remote: &[NodeState<'_>]) -> Result<(), InputError> {
         // A node without versions is not taken in anyhow.
         let theirs = remote
             .iter()

@@ -48,7 +48,7 @@ use claims::Claims;
 use delegate::Turn;
 use members::{Members, Slot};
 use probe::Probes;
-use witness::Witnessing;
+use witness::WitnessState;
 
 /// A node's name in the pool, 1 to 255 octets.
 pub type Name = Arc<str>;
@@ -149,7 +149,7 @@ pub enum InputError {
 
 /// Whether this node is on its way out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Leaving {
+enum LeavePhase {
     No,
     /// It is still being told.
     Telling,
@@ -199,14 +199,14 @@ pub struct Swim {
     queue: Broadcasts,
     probes: Probes,
     claims: Claims,
-    witnessing: Witnessing,
+    witnessing: WitnessState,
     /// Whether the others say that another node has this one's name.
     displaced: bool,
     schedule: Schedule,
     random: SmallRng,
     /// How unwell this node thinks it is.
     score: u32,
-    leaving: Leaving,
+    leaving: LeavePhase,
     troubles: Troubles,
     /// When something strange may be logged again.
     quiet_until: Time,
@@ -234,12 +234,12 @@ impl Swim {
             queue: Broadcasts::new(),
             probes: Probes::new(first_probe, random.random()),
             claims: Claims::default(),
-            witnessing: Witnessing::default(),
+            witnessing: WitnessState::default(),
             displaced: false,
             schedule,
             random,
             score: 0,
-            leaving: Leaving::No,
+            leaving: LeavePhase::No,
             troubles: Troubles::default(),
             quiet_until: now,
             heard: now,

@@ -40,7 +40,7 @@ struct Probe {
 
 /// A ping on behalf of another node.
 #[derive(Clone, Copy, Debug)]
-struct Asked {
+struct RelayedPing {
     /// Of this node's ping.
     sequence: u32,
     /// Of the other's, which it expects in the answer.
@@ -61,7 +61,7 @@ pub(super) struct Probes {
     /// When the running probe is over, and the next begins.
     pub(super) next: Time,
     /// Oldest first; all wait for the same time, and sequences grow.
-    asked: VecDeque<Asked>,
+    asked: VecDeque<RelayedPing>,
     pub(super) sequence: u32,
 }
 
@@ -396,7 +396,7 @@ impl Swim {
             self.probes.asked.pop_front();
         }
         let answer_to = self.answer_to(from, ask.source);
-        self.probes.asked.push_back(Asked {
+        self.probes.asked.push_back(RelayedPing {
             sequence,
             theirs: ask.sequence,
             answer_to,

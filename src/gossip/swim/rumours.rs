@@ -6,7 +6,9 @@ use std::sync::Arc;
 use super::delegate::Turn;
 use super::members::{OWN, Record, Slot};
 use super::suspicion::Suspicion;
-use super::{Bounds, Broadcasts, Event, InputError, Leaving, META_OCTETS_MAX, Node, State, Swim};
+use super::{
+    Bounds, Broadcasts, Event, InputError, LeavePhase, META_OCTETS_MAX, Node, State, Swim,
+};
 use crate::gossip::actions::Time;
 use crate::gossip::wire::{Accusation, Alive, Message, Versions};
 
@@ -37,7 +39,7 @@ impl Swim {
         let alive = Alive { address, ..*alive };
         let known = self.members.by_name(alive.node);
         let own = known.is_some_and(|(slot, _)| slot == OWN);
-        if own && self.leaving != Leaving::No {
+        if own && self.leaving != LeavePhase::No {
             return;
         }
         let mut moved = false;
@@ -198,7 +200,7 @@ impl Swim {
             // Perhaps the word of the one that was refused the name. Who goes is soon missed anyway.
             return self.withdraw(accusation.node);
         }
-        if slot == OWN && self.leaving == Leaving::No {
+        if slot == OWN && self.leaving == LeavePhase::No {
             return self.refute(accusation.incarnation);
         }
         self.tell(slot, &Message::Dead(*accusation));
@@ -291,7 +293,7 @@ impl Swim {
             let octets = meta.len();
             return Err(InputError::Meta { octets });
         }
-        if self.leaving != Leaving::No {
+        if self.leaving != LeavePhase::No {
             return Ok(());
         }
         if let Some(record) = self.members.get_mut(OWN) {
@@ -303,10 +305,10 @@ impl Swim {
 
     /// This node goes.
     pub(super) fn leave(&mut self, turn: &mut Turn<'_>) {
-        if self.leaving != Leaving::No {
+        if self.leaving != LeavePhase::No {
             return;
         }
-        self.leaving = Leaving::Telling;
+        self.leaving = LeavePhase::Telling;
         let own = self.own().name.clone();
         let accusation = Accusation {
             incarnation: self.members.own().incarnation,
@@ -319,8 +321,8 @@ impl Swim {
 
     /// Notes that the leave has been `told`, if it was.
     pub(super) fn leave_told(&mut self, turn: &mut Turn<'_>, told: bool) {
-        if told && self.leaving == Leaving::Telling {
-            self.leaving = Leaving::Told;
+        if told && self.leaving == LeavePhase::Telling {
+            self.leaving = LeavePhase::Told;
             turn.event(Event::LeaveSpread);
         }
     }

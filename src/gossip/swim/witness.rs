@@ -113,7 +113,7 @@ impl Inquiry {
 
 /// The witnesses of the pool, and this node's work as one of them.
 #[derive(Debug, Default)]
-pub(super) struct Witnessing {
+pub(super) struct WitnessState {
     witnesses: Vec<Name>,
     running: Vec<Inquiry>,
     queued: VecDeque<Inquiry>,
@@ -125,7 +125,7 @@ pub(super) struct Witnessing {
     beats: usize,
 }
 
-impl Witnessing {
+impl WitnessState {
     pub(super) fn deadline(&self) -> Option<Time> {
         self.next_beat
     }

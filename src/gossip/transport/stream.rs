@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 
 use super::dial::reason;
 use crate::gossip::keyring::Keyring;
-use crate::gossip::wire::{Assembler, Dropped, Settings, StreamMessage, seal_stream};
+use crate::gossip::wire::{Assembler, DropReason, Settings, StreamMessage, seal_stream};
 
 /// Octets that one read takes at most.
 const READ_OCTETS: usize = 8 * 1_024;
@@ -33,7 +33,7 @@ pub(crate) enum StreamError {
     Io(#[from] io::Error),
     /// What came is no message: the other side is told so.
     #[error(transparent)]
-    Dropped(#[from] Dropped),
+    Dropped(#[from] DropReason),
     /// All streams together hold too much: the other side is told so.
     #[error("streams hold more than {HELD_OCTETS_MAX} octets")]
     Memory,
@@ -64,7 +64,7 @@ impl Streams {
     pub(crate) async fn read(&self, stream: &mut TcpStream) -> Result<Content, StreamError> {
         let keyring = self.keyring.load_full();
         let mut assembler = Assembler::new(self.settings.clone(), keyring.as_ref());
-        let mut held = Held {
+        let mut held = BudgetShare {
             octets: 0,
             of: Arc::clone(&self.held),
         };
@@ -110,7 +110,7 @@ impl Streams {
 pub(crate) struct Content {
     octets: Vec<u8>,
     #[expect(dead_code, reason = "gives back its share when it is dropped")]
-    held: Held,
+    held: BudgetShare,
 }
 
 impl Deref for Content {
@@ -122,12 +122,12 @@ impl Deref for Content {
 
 /// What one stream holds of the bound on all; free again when this is dropped.
 #[derive(Debug)]
-struct Held {
+struct BudgetShare {
     octets: usize,
     of: Arc<AtomicUsize>,
 }
 
-impl Held {
+impl BudgetShare {
     fn add(&mut self, octets: usize) -> Result<(), StreamError> {
         let before = self.of.fetch_add(octets, Ordering::Relaxed);
         self.octets += octets;
@@ -138,7 +138,7 @@ impl Held {
     }
 }
 
-impl Drop for Held {
+impl Drop for BudgetShare {
     fn drop(&mut self) {
         self.of.fetch_sub(self.octets, Ordering::Relaxed);
     }

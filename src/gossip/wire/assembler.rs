@@ -9,7 +9,7 @@ use super::compression::{Inflater, append_stream, read_compressed};
 use super::encryption::{Ciphers, SEAL_OCTETS};
 use super::packet::append_label;
 use super::stream::{LIMITS, PushPullHeader, USER_OCTETS_MAX, read_user_header};
-use super::{Dropped, Malformed, Settings, kind};
+use super::{DropReason, MessageError, Settings, kind};
 use crate::gossip::keyring::Keyring;
 use crate::msgpack::{Reader, Scanner};
 
@@ -71,14 +71,14 @@ enum Stage {
     Encrypted { octets: usize },
     Content,
     Compressed { scanner: Scanner },
-    Message(Ending),
+    Message(Delimiter),
     Complete { octets: usize },
-    Dropped(Dropped),
+    Dropped(DropReason),
 }
 
 /// How the end of a message is found. All scanners begin behind the type octet.
 #[derive(Debug)]
-enum Ending {
+enum Delimiter {
     /// It is a single map.
     Map { scanner: Scanner },
     /// A map says what follows.
@@ -108,7 +108,7 @@ impl Assembler {
     ///
     /// # Errors
     /// Why the stream is dropped. No more octets can make it good.
-    pub fn push(&mut self, arrived: &[u8]) -> Result<Option<&[u8]>, Dropped> {
+    pub fn push(&mut self, arrived: &[u8]) -> Result<Option<&[u8]>, DropReason> {
         if !matches!(self.stage, Stage::Complete { .. } | Stage::Dropped(_)) {
             self.octets.extend_from_slice(arrived);
             if let Err(dropped) = self.advance() {
@@ -124,12 +124,12 @@ impl Assembler {
     }
 
     /// Why a stream is dropped that ends before it is complete.
-    pub fn cut() -> Dropped {
-        Dropped::Malformed("stream ends inside the message")
+    pub fn cut() -> DropReason {
+        DropReason::Malformed("stream ends inside the message")
     }
 
     /// Goes from stage to stage until there is no next one yet.
-    fn advance(&mut self) -> Result<(), Dropped> {
+    fn advance(&mut self) -> Result<(), DropReason> {
         loop {
             let next = match &mut self.stage {
                 Stage::Label => self.strip_label()?,
@@ -141,7 +141,7 @@ impl Assembler {
                 Stage::Content => begin(&self.octets, true)?,
                 Stage::Compressed { scanner } => {
                     let body = self.octets.get(1..).unwrap_or_default();
-                    match scanner.advance(body).map_err(Malformed::from)? {
+                    match scanner.advance(body).map_err(MessageError::from)? {
                         Some(octets) => Some(self.inflate(octets)?),
                         None => None,
                     }
@@ -157,12 +157,12 @@ impl Assembler {
         }
     }
 
-    fn strip_label(&mut self) -> Result<Option<Stage>, Dropped> {
+    fn strip_label(&mut self) -> Result<Option<Stage>, DropReason> {
         let mut head = Vec::new();
         append_label(&self.settings.label, &mut head);
         if head.is_empty() {
             return match self.octets.first() {
-                Some(&kind::LABEL) => Err(Dropped::Label),
+                Some(&kind::LABEL) => Err(DropReason::Label),
                 Some(_) => Ok(Some(Stage::Outside)),
                 None => Ok(None),
             };
@@ -174,23 +174,23 @@ impl Assembler {
         if head.starts_with(&self.octets) {
             return Ok(None);
         }
-        Err(Dropped::Label)
+        Err(DropReason::Label)
     }
 
-    fn outside(&mut self) -> Result<Option<Stage>, Dropped> {
+    fn outside(&mut self) -> Result<Option<Stage>, DropReason> {
         let Some((kind, rest)) = self.octets.split_first() else {
             return Ok(None);
         };
         if *kind != kind::ENCRYPTED {
             if !self.ciphers.is_empty() && self.settings.verify_incoming {
-                return Err(Dropped::Malformed(
+                return Err(DropReason::Malformed(
                     "encryption is configured but remote state is not encrypted",
                 ));
             }
             return Ok(Some(Stage::Content));
         }
         if self.ciphers.is_empty() {
-            return Err(Dropped::Malformed(
+            return Err(DropReason::Malformed(
                 "remote state is encrypted and encryption is not configured",
             ));
         }
@@ -199,14 +199,14 @@ impl Assembler {
         };
         let octets = usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
         if octets > STREAM_OCTETS_MAX {
-            return Err(Dropped::Malformed(
+            return Err(DropReason::Malformed(
                 "remote node state is larger than the limit of 20 MiB",
             ));
         }
         Ok(Some(Stage::Encrypted { octets }))
     }
 
-    fn decrypt(&mut self, octets: usize) -> Result<Option<Stage>, Dropped> {
+    fn decrypt(&mut self, octets: usize) -> Result<Option<Stage>, DropReason> {
         let Some((head, rest)) = self.octets.split_at_checked(ENCRYPTED_HEAD_OCTETS) else {
             return Ok(None);
         };
@@ -221,7 +221,7 @@ impl Assembler {
         Ok(Some(Stage::Content))
     }
 
-    fn inflate(&mut self, octets: usize) -> Result<Stage, Dropped> {
+    fn inflate(&mut self, octets: usize) -> Result<Stage, DropReason> {
         let body = self.octets.get(1..=octets).unwrap_or_default();
         let compressed = read_compressed(body)?;
         let mut room = Vec::new();
@@ -234,7 +234,7 @@ impl Assembler {
 }
 
 /// The stage for content of which the first octet is there.
-fn begin(content: &[u8], compressed: bool) -> Result<Option<Stage>, Dropped> {
+fn begin(content: &[u8], compressed: bool) -> Result<Option<Stage>, DropReason> {
     let Some(&kind) = content.first() else {
         return Ok(None);
     };
@@ -242,25 +242,25 @@ fn begin(content: &[u8], compressed: bool) -> Result<Option<Stage>, Dropped> {
         kind::COMPRESSED if compressed => Stage::Compressed {
             scanner: Scanner::new(1, STREAM_OCTETS_MAX),
         },
-        kind::COMPRESSED => return Err(Dropped::Malformed("nested compression")),
-        kind::PING | kind::ACK | kind::ERROR => Stage::Message(Ending::Map {
+        kind::COMPRESSED => return Err(DropReason::Malformed("nested compression")),
+        kind::PING | kind::ACK | kind::ERROR => Stage::Message(Delimiter::Map {
             scanner: Scanner::new(1, SMALL_OCTETS_MAX),
         }),
-        kind::PUSH_PULL | kind::USER => Stage::Message(Ending::Head {
+        kind::PUSH_PULL | kind::USER => Stage::Message(Delimiter::Head {
             kind,
             scanner: Scanner::new(1, SMALL_OCTETS_MAX),
         }),
         _ => {
-            return Err(Dropped::Malformed(
+            return Err(DropReason::Malformed(
                 "message type is not supported on streams",
             ));
         }
     }))
 }
 
-impl Ending {
+impl Delimiter {
     /// The next stage, if `content` has what this one waits for.
-    fn advance(&mut self, content: &[u8]) -> Result<Option<Stage>, Malformed> {
+    fn advance(&mut self, content: &[u8]) -> Result<Option<Stage>, MessageError> {
         let body = content.get(1..).unwrap_or_default();
         Ok(match self {
             Self::Map { scanner } => scanner
@@ -285,7 +285,7 @@ impl Ending {
     }
 
     /// Reads the head of a message, `octets` long at the beginning of `body`.
-    fn body(kind: u8, octets: usize, body: &[u8]) -> Result<Self, Malformed> {
+    fn body(kind: u8, octets: usize, body: &[u8]) -> Result<Self, MessageError> {
         let mut reader = Reader::new(body.get(..octets).unwrap_or_default());
         let (nodes, user_octets) = if kind == kind::USER {
             (0, read_user_header(&mut reader, LIMITS)?)

@@ -6,7 +6,7 @@ use std::fmt;
 use weezl::{BitOrder, LzwStatus, decode, encode};
 
 use super::fields::read_map;
-use super::{Malformed, kind};
+use super::{MessageError, kind};
 use crate::msgpack::{Reader, Writer};
 
 /// Bits of a literal.
@@ -106,7 +106,7 @@ pub(super) fn append_stream(content: &[u8], out: &mut Vec<u8>) {
 }
 
 /// Reads what stands behind the type octet of compressed content: the compressed octets.
-pub(super) fn read_compressed(body: &[u8]) -> Result<&[u8], Malformed> {
+pub(super) fn read_compressed(body: &[u8]) -> Result<&[u8], MessageError> {
     let (mut algorithm, mut compressed) = (LZW, &[][..]);
     read_map(&mut Reader::new(body), |key, reader| {
         match key {
@@ -117,7 +117,7 @@ pub(super) fn read_compressed(body: &[u8]) -> Result<&[u8], Malformed> {
         Ok(true)
     })?;
     if algorithm != LZW {
-        return Err(Malformed("unknown compression algorithm"));
+        return Err(MessageError("unknown compression algorithm"));
     }
     Ok(compressed)
 }
@@ -140,7 +140,7 @@ impl Inflater {
         mut compressed: &[u8],
         room: &mut Vec<u8>,
         octets_max: usize,
-    ) -> Result<usize, Malformed> {
+    ) -> Result<usize, MessageError> {
         self.0.reset();
         let mut filled = 0;
         loop {
@@ -150,9 +150,9 @@ impl Inflater {
             compressed = compressed.get(result.consumed_in..).unwrap_or_default();
             let status = result
                 .status
-                .map_err(|_| Malformed("invalid compressed data"))?;
+                .map_err(|_| MessageError("invalid compressed data"))?;
             if filled > octets_max {
-                return Err(Malformed("compressed data inflates beyond the limit"));
+                return Err(MessageError("compressed data inflates beyond the limit"));
             }
             let full = filled == room.len();
             match status {
@@ -165,7 +165,7 @@ impl Inflater {
                     room.resize(grown, 0);
                 }
                 LzwStatus::Ok if result.consumed_in + result.consumed_out > 0 => {}
-                _ => return Err(Malformed("compressed data is cut")),
+                _ => return Err(MessageError("compressed data is cut")),
             }
         }
     }
@@ -233,7 +233,7 @@ mod tests {
             let octets = inflater.inflate(compressed, &mut vec![0; room], 10_000);
             assert_eq!(octets, Ok(10_000));
             let mut room = vec![0; room];
-            let beyond = Malformed("compressed data inflates beyond the limit");
+            let beyond = MessageError("compressed data inflates beyond the limit");
             assert_eq!(inflater.inflate(compressed, &mut room, 9_999), Err(beyond));
         }
     }
@@ -254,7 +254,7 @@ mod tests {
         assert_eq!(read_compressed(b"\x81\xa3Buf\xa1x"), Ok(&b"x"[..]));
         assert_eq!(
             read_compressed(b"\x82\xa4Algo\x01\xa3Buf\xa1x"),
-            Err(Malformed("unknown compression algorithm"))
+            Err(MessageError("unknown compression algorithm"))
         );
         assert!(read_compressed(b"\x81\xa4Algo").is_err());
     }

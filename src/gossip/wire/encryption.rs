@@ -12,7 +12,7 @@ use aes_gcm::aes::Aes192;
 use aes_gcm::{AeadInOut, Aes128Gcm, Aes256Gcm, AesGcm, KeyInit, Nonce, Tag};
 use rand::Rng;
 
-use super::Dropped;
+use super::DropReason;
 use crate::gossip::keyring::{Key, Keyring};
 
 const VERSION_PADDED: u8 = 0;
@@ -106,19 +106,19 @@ impl Ciphers {
         along: &[u8],
         sealed: &[u8],
         text: &mut Vec<u8>,
-    ) -> Result<(), Dropped> {
-        let (version, sealed) = sealed.split_first().ok_or(Dropped::Key)?;
-        let (nonce, sealed) = sealed.split_first_chunk().ok_or(Dropped::Key)?;
-        let (encrypted, tag) = sealed.split_last_chunk().ok_or(Dropped::Key)?;
+    ) -> Result<(), DropReason> {
+        let (version, sealed) = sealed.split_first().ok_or(DropReason::Key)?;
+        let (nonce, sealed) = sealed.split_first_chunk().ok_or(DropReason::Key)?;
+        let (encrypted, tag) = sealed.split_last_chunk().ok_or(DropReason::Key)?;
         if *version > VERSION {
-            return Err(Dropped::Key);
+            return Err(DropReason::Key);
         }
         text.clear();
         text.extend_from_slice(encrypted);
         let tag = Tag::<U16>::from(*tag);
         let mut ciphers = self.ciphers.iter();
         if !ciphers.any(|cipher| cipher.open(*nonce, along, text, &tag)) {
-            return Err(Dropped::Key);
+            return Err(DropReason::Key);
         }
         if *version == VERSION_PADDED {
             remove_padding(text)?;
@@ -145,8 +145,8 @@ impl Ciphers {
 }
 
 /// Each octet of padding is the number of them, 1 to a whole block.
-fn remove_padding(text: &mut Vec<u8>) -> Result<(), Dropped> {
-    const PADDING: Dropped = Dropped::Malformed("bad padding");
+fn remove_padding(text: &mut Vec<u8>) -> Result<(), DropReason> {
+    const PADDING: DropReason = DropReason::Malformed("bad padding");
     let padding = usize::from(*text.last().ok_or(PADDING)?);
     if !(1..=BLOCK_OCTETS).contains(&padding) {
         return Err(PADDING);
@@ -174,7 +174,7 @@ mod tests {
         assert_eq!(removed(b"text\x02\x02"), Ok(b"text".to_vec()));
         assert_eq!(removed(&[16; 16]), Ok(vec![]));
         for wrong in [&[17; 32][..], b"text\x00", b"\x02", b""] {
-            let padding = Err(Dropped::Malformed("bad padding"));
+            let padding = Err(DropReason::Malformed("bad padding"));
             assert_eq!(removed(wrong), padding, "{wrong:?}");
         }
     }

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use super::{Malformed, Source, Versions};
+use super::{MessageError, Source, Versions};
 use crate::msgpack::{ReadError, Reader, Writer};
 
 /// Octets of a node's name at most; a longer one is refused.
@@ -15,8 +15,8 @@ pub const META_OCTETS_MAX: usize = 512;
 /// and says `false`; then it is skipped, so that fields of later releases do no harm.
 pub(super) fn read_map<'a>(
     reader: &mut Reader<'a>,
-    mut read: impl FnMut(&[u8], &mut Reader<'a>) -> Result<bool, Malformed>,
-) -> Result<(), Malformed> {
+    mut read: impl FnMut(&[u8], &mut Reader<'a>) -> Result<bool, MessageError>,
+) -> Result<(), MessageError> {
     for _ in 0..reader.map()? {
         let key = reader.octets()?;
         if !read(key, reader)? {
@@ -27,30 +27,30 @@ pub(super) fn read_map<'a>(
 }
 
 /// A node's name, or nothing.
-pub(super) fn name_or_empty<'a>(reader: &mut Reader<'a>) -> Result<&'a str, Malformed> {
+pub(super) fn name_or_empty<'a>(reader: &mut Reader<'a>) -> Result<&'a str, MessageError> {
     let name = reader.text()?;
     if name.len() > NAME_OCTETS_MAX {
-        return Err(Malformed("node name is longer than 255 octets"));
+        return Err(MessageError("node name is longer than 255 octets"));
     }
     Ok(name)
 }
 
 /// Refuses the name of nobody.
-pub(super) fn named(name: &str) -> Result<&str, Malformed> {
+pub(super) fn named(name: &str) -> Result<&str, MessageError> {
     if name.is_empty() {
-        return Err(Malformed("node name is empty"));
+        return Err(MessageError("node name is empty"));
     }
     Ok(name)
 }
 
 /// An address of 4 or 16 octets. Go writes IPv4 addresses either way, so that the mapped form is
 /// the same address.
-pub(super) fn address(octets: &[u8]) -> Result<IpAddr, Malformed> {
+pub(super) fn address(octets: &[u8]) -> Result<IpAddr, MessageError> {
     if let Ok(octets) = <[u8; 4]>::try_from(octets) {
         return Ok(Ipv4Addr::from(octets).into());
     }
-    let octets =
-        <[u8; 16]>::try_from(octets).map_err(|_| Malformed("address must have 4 or 16 octets"))?;
+    let octets = <[u8; 16]>::try_from(octets)
+        .map_err(|_| MessageError("address must have 4 or 16 octets"))?;
     Ok(Ipv6Addr::from(octets).to_canonical())
 }
 
@@ -63,17 +63,17 @@ pub(super) fn write_address(writer: &mut Writer<'_>, address: IpAddr) {
 }
 
 /// What the layer above says of a node.
-pub(super) fn meta(octets: &[u8]) -> Result<&[u8], Malformed> {
+pub(super) fn meta(octets: &[u8]) -> Result<&[u8], MessageError> {
     if octets.len() > META_OCTETS_MAX {
-        return Err(Malformed("meta is longer than 512 octets"));
+        return Err(MessageError("meta is longer than 512 octets"));
     }
     Ok(octets)
 }
 
 /// Versions as six octets or an array of six numbers; `None` if there is nothing. Releases of Go's
 /// encoder differ in how they write a list of octets.
-pub(super) fn versions(reader: &mut Reader<'_>) -> Result<Option<Versions>, Malformed> {
-    const LENGTH: Malformed = Malformed("versions must have 6 octets");
+pub(super) fn versions(reader: &mut Reader<'_>) -> Result<Option<Versions>, MessageError> {
+    const LENGTH: MessageError = MessageError("versions must have 6 octets");
     let first = reader.rest().first().copied().unwrap_or_default();
     if !matches!(first, 0x90..=0x9f | 0xdc | 0xdd) {
         return match reader.octets()? {
@@ -104,7 +104,11 @@ pub(super) struct SourceFields<'a> {
 
 impl<'a> SourceFields<'a> {
     /// Reads the field `key` if it is one of these.
-    pub(super) fn read(&mut self, key: &[u8], reader: &mut Reader<'a>) -> Result<bool, Malformed> {
+    pub(super) fn read(
+        &mut self,
+        key: &[u8],
+        reader: &mut Reader<'a>,
+    ) -> Result<bool, MessageError> {
         match key {
             b"SourceAddr" => self.address = reader.octets()?,
             b"SourcePort" => self.port = reader.unsigned()?,
@@ -116,7 +120,7 @@ impl<'a> SourceFields<'a> {
 
     /// An answer can only go to an address with a port: without both there is no source, and the
     /// answer goes where the packet came from.
-    pub(super) fn source(self) -> Result<Option<Source<'a>>, Malformed> {
+    pub(super) fn source(self) -> Result<Option<Source<'a>>, MessageError> {
         if self.address.is_empty() {
             return Ok(None);
         }
@@ -148,7 +152,7 @@ impl Source<'_> {
     }
 }
 
-impl From<ReadError> for Malformed {
+impl From<ReadError> for MessageError {
     fn from(error: ReadError) -> Self {
         Self(match error {
             ReadError::Truncated => "message ends inside a value",

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use super::fields::{
     SourceFields, address, meta, name_or_empty, named, read_map, versions, write_address,
 };
-use super::{Malformed, kind};
+use super::{MessageError, kind};
 use crate::msgpack::{Reader, Writer};
 
 /// Protocol versions of a node: of memberlist (least, greatest, spoken), then of serf.
@@ -119,10 +119,10 @@ impl<'a> Message<'a> {
     ///
     /// # Errors
     /// It is none, or is beyond a limit.
-    pub fn decode(octets: &'a [u8]) -> Result<Self, Malformed> {
+    pub fn decode(octets: &'a [u8]) -> Result<Self, MessageError> {
         let (kind, body) = octets
             .split_first()
-            .ok_or(Malformed("message without a type"))?;
+            .ok_or(MessageError("message without a type"))?;
         let mut reader = Reader::new(body);
         let reader = &mut reader;
         Ok(match *kind {
@@ -132,12 +132,12 @@ impl<'a> Message<'a> {
             kind::SUSPECT => Self::Suspect(Accusation::decode(reader)?),
             kind::ALIVE => Self::Alive(Alive::decode(reader)?),
             kind::DEAD => Self::Dead(Accusation::decode(reader)?),
-            kind::USER if body.is_empty() => return Err(Malformed("user message is empty")),
+            kind::USER if body.is_empty() => return Err(MessageError("user message is empty")),
             kind::USER => Self::User(body),
             kind::NACK => Self::Nack {
                 sequence: decode_nack(reader)?,
             },
-            _ => return Err(Malformed("message type is not supported on packets")),
+            _ => return Err(MessageError("message type is not supported on packets")),
         })
     }
 
@@ -176,7 +176,7 @@ impl<'a> Message<'a> {
 
 impl<'a> Ping<'a> {
     /// Reads the body.
-    pub(super) fn decode(reader: &mut Reader<'a>) -> Result<Self, Malformed> {
+    pub(super) fn decode(reader: &mut Reader<'a>) -> Result<Self, MessageError> {
         let (mut sequence, mut node, mut source) = (0, "", SourceFields::default());
         read_map(reader, |key, reader| {
             match key {
@@ -208,7 +208,7 @@ impl<'a> Ping<'a> {
 }
 
 impl<'a> IndirectPing<'a> {
-    fn decode(reader: &mut Reader<'a>) -> Result<Self, Malformed> {
+    fn decode(reader: &mut Reader<'a>) -> Result<Self, MessageError> {
         let (mut sequence, mut node, mut nack) = (0, "", false);
         let (mut target, mut port) = (&[][..], 0);
         let mut source = SourceFields::default();
@@ -253,7 +253,7 @@ impl<'a> IndirectPing<'a> {
 
 impl<'a> Ack<'a> {
     /// Reads the body.
-    pub(super) fn decode(reader: &mut Reader<'a>) -> Result<Self, Malformed> {
+    pub(super) fn decode(reader: &mut Reader<'a>) -> Result<Self, MessageError> {
         let (mut sequence, mut payload) = (0, &[][..]);
         read_map(reader, |key, reader| {
             match key {
@@ -281,7 +281,7 @@ impl<'a> Ack<'a> {
     }
 }
 
-fn decode_nack(reader: &mut Reader<'_>) -> Result<u32, Malformed> {
+fn decode_nack(reader: &mut Reader<'_>) -> Result<u32, MessageError> {
     let mut sequence = 0;
     read_map(reader, |key, reader| {
         if key != b"SeqNo" {
@@ -294,7 +294,7 @@ fn decode_nack(reader: &mut Reader<'_>) -> Result<u32, Malformed> {
 }
 
 impl<'a> Accusation<'a> {
-    fn decode(reader: &mut Reader<'a>) -> Result<Self, Malformed> {
+    fn decode(reader: &mut Reader<'a>) -> Result<Self, MessageError> {
         let (mut incarnation, mut node, mut from) = (0, "", "");
         read_map(reader, |key, reader| {
             match key {
@@ -325,7 +325,7 @@ impl<'a> Accusation<'a> {
 }
 
 impl<'a> Alive<'a> {
-    fn decode(reader: &mut Reader<'a>) -> Result<Self, Malformed> {
+    fn decode(reader: &mut Reader<'a>) -> Result<Self, MessageError> {
         let (mut incarnation, mut node, mut ip, mut port) = (0, "", &[][..], 0);
         let (mut meta_octets, mut spoken) = (&[][..], None);
         read_map(reader, |key, reader| {
@@ -340,11 +340,11 @@ impl<'a> Alive<'a> {
             }
             Ok(true)
         })?;
-        let spoken = spoken.ok_or(Malformed("alive message without versions"))?;
+        let spoken = spoken.ok_or(MessageError("alive message without versions"))?;
         // A node that speaks nothing cannot be talked to.
         let Versions([least, greatest, ..]) = spoken;
         if least == 0 || greatest == 0 || least > greatest {
-            return Err(Malformed("bad protocol versions"));
+            return Err(MessageError("bad protocol versions"));
         }
         Ok(Self {
             incarnation,

@@ -7,7 +7,7 @@ use arc_swap::ArcSwapOption;
 
 use super::compression::{Deflater, Inflater, read_compressed};
 use super::encryption::{Ciphers, SEAL_OCTETS};
-use super::{Malformed, Message, kind};
+use super::{Message, MessageError, kind};
 use crate::gossip::keyring::Keyring;
 
 /// How packets and streams of a pool are wrapped.
@@ -25,7 +25,7 @@ pub struct Settings {
 
 /// Why a packet or stream was dropped; what it held had no effect from there on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
-pub enum Dropped {
+pub enum DropReason {
     /// The label is not ours.
     #[error("label differs")]
     Label,
@@ -40,7 +40,7 @@ pub enum Dropped {
     Malformed(&'static str),
 }
 
-impl Dropped {
+impl DropReason {
     /// What the sender of a stream is told of it, in an answer of type
     /// [`StreamMessage::Error`](super::StreamMessage::Error); `None` where peers close in silence.
     pub fn answer(&self) -> Option<&'static str> {
@@ -52,8 +52,8 @@ impl Dropped {
     }
 }
 
-impl From<Malformed> for Dropped {
-    fn from(Malformed(reason): Malformed) -> Self {
+impl From<MessageError> for DropReason {
+    fn from(MessageError(reason): MessageError) -> Self {
         Self::Malformed(reason)
     }
 }
@@ -104,14 +104,14 @@ impl Codec {
         &mut self,
         datagram: &[u8],
         handle: &mut dyn FnMut(Message<'_>),
-    ) -> Result<(), Dropped> {
+    ) -> Result<(), DropReason> {
         let Settings { label, .. } = &self.settings;
         let mut content = strip_label(datagram, label)?;
         self.ciphers.refresh(self.keyring.load().as_ref());
         if !self.ciphers.is_empty() {
             match self.ciphers.open(label, content, &mut self.plain) {
                 Ok(()) => content = &self.plain,
-                Err(Dropped::Key) if !self.settings.verify_incoming => {}
+                Err(DropReason::Key) if !self.settings.verify_incoming => {}
                 Err(dropped) => return Err(dropped),
             }
         }
@@ -168,34 +168,34 @@ pub(super) fn append_label(label: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-fn strip_label<'a>(datagram: &'a [u8], label: &[u8]) -> Result<&'a [u8], Dropped> {
+fn strip_label<'a>(datagram: &'a [u8], label: &[u8]) -> Result<&'a [u8], DropReason> {
     let Some(labelled) = datagram.strip_prefix(&[kind::LABEL]) else {
         return if label.is_empty() {
             Ok(datagram)
         } else {
-            Err(Dropped::Label)
+            Err(DropReason::Label)
         };
     };
-    let (octets, labelled) = labelled.split_first().ok_or(Dropped::Label)?;
+    let (octets, labelled) = labelled.split_first().ok_or(DropReason::Label)?;
     let (theirs, content) = labelled
         .split_at_checked((*octets).into())
-        .ok_or(Dropped::Label)?;
+        .ok_or(DropReason::Label)?;
     if theirs.is_empty() || theirs != label {
-        return Err(Dropped::Label);
+        return Err(DropReason::Label);
     }
     Ok(content)
 }
 
 /// Peers understand a checksum here only, and not within other layers.
-fn strip_checksum(content: &[u8]) -> Result<&[u8], Dropped> {
+fn strip_checksum(content: &[u8]) -> Result<&[u8], DropReason> {
     let Some(content) = content.strip_prefix(&[kind::CHECKSUM]) else {
         return Ok(content);
     };
     let (checksum, content) = content
         .split_first_chunk()
-        .ok_or(Dropped::Malformed("checksum is cut"))?;
+        .ok_or(DropReason::Malformed("checksum is cut"))?;
     if u32::from_be_bytes(*checksum) != crc32fast::hash(content) {
-        return Err(Dropped::Checksum);
+        return Err(DropReason::Checksum);
     }
     Ok(content)
 }
@@ -207,10 +207,10 @@ fn open_layer(
     inflation: Option<&mut Inflation>,
     compound: bool,
     handle: &mut dyn FnMut(Message<'_>),
-) -> Result<(), Dropped> {
+) -> Result<(), DropReason> {
     match content.split_first() {
         Some((&kind::COMPRESSED, body)) => {
-            let inflation = inflation.ok_or(Dropped::Malformed("nested compression"))?;
+            let inflation = inflation.ok_or(DropReason::Malformed("nested compression"))?;
             let compressed = read_compressed(body)?;
             let Inflation {
                 inflater,
@@ -223,7 +223,7 @@ fn open_layer(
             open_layer(inflated, None, compound, handle)
         }
         Some((&kind::COMPOUND, body)) if compound => open_compound(body, inflation, handle),
-        Some((&kind::COMPOUND, _)) => Err(Dropped::Malformed("nested compound")),
+        Some((&kind::COMPOUND, _)) => Err(DropReason::Malformed("nested compound")),
         _ => {
             handle(Message::decode(content)?);
             Ok(())
@@ -237,8 +237,8 @@ fn open_compound(
     body: &[u8],
     mut inflation: Option<&mut Inflation>,
     handle: &mut dyn FnMut(Message<'_>),
-) -> Result<(), Dropped> {
-    const TABLE: Dropped = Dropped::Malformed("lengths of a compound are cut");
+) -> Result<(), DropReason> {
+    const TABLE: DropReason = DropReason::Malformed("lengths of a compound are cut");
     let (parts, body) = body.split_first().ok_or(TABLE)?;
     let (lengths, mut bodies) = body
         .split_at_checked(2 * usize::from(*parts))
@@ -248,7 +248,7 @@ fn open_compound(
     for length in lengths {
         let length = u16::from_be_bytes(*length).into();
         let Some((part, rest)) = bodies.split_at_checked(length) else {
-            return outcome.and(Err(Dropped::Malformed("parts of a compound are cut")));
+            return outcome.and(Err(DropReason::Malformed("parts of a compound are cut")));
         };
         bodies = rest;
         outcome = outcome.and(open_layer(part, inflation.as_deref_mut(), false, handle));

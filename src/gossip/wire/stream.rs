@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use super::fields::{address, meta, name_or_empty, named, read_map, versions, write_address};
-use super::{Ack, Malformed, Ping, Versions, kind};
+use super::{Ack, MessageError, Ping, Versions, kind};
 use crate::msgpack::{Reader, Writer};
 
 /// Octets of the user state or of a user message at most; more are refused before they are read.
@@ -87,10 +87,10 @@ impl<'a> StreamMessage<'a> {
     ///
     /// # Errors
     /// It is no message or beyond a limit.
-    pub fn decode(octets: &'a [u8]) -> Result<Self, Malformed> {
+    pub fn decode(octets: &'a [u8]) -> Result<Self, MessageError> {
         let (kind, body) = octets
             .split_first()
-            .ok_or(Malformed("message without a type"))?;
+            .ok_or(MessageError("message without a type"))?;
         let mut reader = Reader::new(body);
         let reader = &mut reader;
         Ok(match *kind {
@@ -102,7 +102,7 @@ impl<'a> StreamMessage<'a> {
             kind::PING => Self::Ping(Ping::decode(reader)?),
             kind::ACK => Self::Ack(Ack::decode(reader)?),
             kind::ERROR => Self::Error(read_error(reader)?),
-            _ => return Err(Malformed("message type is not supported on streams")),
+            _ => return Err(MessageError("message type is not supported on streams")),
         })
     }
 
@@ -147,7 +147,7 @@ pub(super) struct PushPullHeader {
 
 impl PushPullHeader {
     /// Reads it and refuses counts beyond the limits, before anything is read or made for them.
-    pub(super) fn decode(reader: &mut Reader<'_>, limits: Limits) -> Result<Self, Malformed> {
+    pub(super) fn decode(reader: &mut Reader<'_>, limits: Limits) -> Result<Self, MessageError> {
         let mut header = Self::default();
         read_map(reader, |key, reader| {
             match key {
@@ -159,17 +159,17 @@ impl PushPullHeader {
             Ok(true)
         })?;
         if header.nodes > limits.nodes {
-            return Err(Malformed("number of nodes exceeds the limit"));
+            return Err(MessageError("number of nodes exceeds the limit"));
         }
         if header.user_octets > limits.user_octets {
-            return Err(Malformed("length of the user state exceeds the limit"));
+            return Err(MessageError("length of the user state exceeds the limit"));
         }
         Ok(header)
     }
 }
 
 impl<'a> PushPull<'a> {
-    fn decode(reader: &mut Reader<'a>) -> Result<Self, Malformed> {
+    fn decode(reader: &mut Reader<'a>) -> Result<Self, MessageError> {
         let header = PushPullHeader::decode(reader, LIMITS)?;
         // Each node grows the list when it is there; the announced number reserves nothing.
         let mut nodes = Vec::new();
@@ -203,12 +203,12 @@ impl<'a> PushPull<'a> {
 impl<'a> NodeState<'a> {
     /// Reads a node. One that is beyond a limit is `None`, as if the other side did not know it:
     /// peers let such nodes in, and one of them must not keep the pool from exchanging the rest.
-    fn decode(reader: &mut Reader<'a>) -> Result<Option<Self>, Malformed> {
+    fn decode(reader: &mut Reader<'a>) -> Result<Option<Self>, MessageError> {
         let mut value = Reader::new(reader.raw()?);
         Ok(Self::decode_value(&mut value).ok())
     }
 
-    fn decode_value(reader: &mut Reader<'a>) -> Result<Self, Malformed> {
+    fn decode_value(reader: &mut Reader<'a>) -> Result<Self, MessageError> {
         let (mut name, mut ip, mut port, mut meta_octets) = ("", &[][..], 0, &[][..]);
         let (mut incarnation, mut state, mut spoken) = (0, 0, None);
         read_map(reader, |key, reader| {
@@ -225,7 +225,7 @@ impl<'a> NodeState<'a> {
             Ok(true)
         })?;
         if state > STATE_MAX {
-            return Err(Malformed("state of a node is unknown"));
+            return Err(MessageError("state of a node is unknown"));
         }
         Ok(Self {
             name: named(name)?,
@@ -260,7 +260,7 @@ impl<'a> NodeState<'a> {
 pub(super) fn read_user_header(
     reader: &mut Reader<'_>,
     limits: Limits,
-) -> Result<usize, Malformed> {
+) -> Result<usize, MessageError> {
     let mut octets = 0;
     read_map(reader, |key, reader| {
         if key != b"UserMsgLen" {
@@ -270,12 +270,12 @@ pub(super) fn read_user_header(
         Ok(true)
     })?;
     if octets > limits.user_octets {
-        return Err(Malformed("length of the user message exceeds the limit"));
+        return Err(MessageError("length of the user message exceeds the limit"));
     }
     Ok(octets)
 }
 
-fn read_error<'a>(reader: &mut Reader<'a>) -> Result<&'a str, Malformed> {
+fn read_error<'a>(reader: &mut Reader<'a>) -> Result<&'a str, MessageError> {
     let mut text = "";
     read_map(reader, |key, reader| {
         if key != b"Error" {

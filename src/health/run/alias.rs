@@ -20,12 +20,12 @@ pub trait Probe: Sync {
         &self,
         node: &str,
         service: &str,
-    ) -> impl Future<Output = Result<Followed, String>> + Send;
+    ) -> impl Future<Output = Result<AliasTarget, String>> + Send;
 }
 
 /// What an alias follows, as it is now.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Followed {
+pub enum AliasTarget {
     /// There is no such node, or no such service on it; the text names it.
     Unknown(String),
     /// Its checks.
@@ -52,8 +52,8 @@ pub(super) async fn run(
     let late = |limit| format!("no answer about what is followed within {limit:?}");
     let deadline = Deadline::after(LOOK_LIMIT);
     match deadline.or_late(probe.look(node, service), late).await {
-        Ok(Followed::Known(checks)) => worst(&checks, octets_max),
-        Ok(Followed::Unknown(what)) => critical(what),
+        Ok(AliasTarget::Known(checks)) => worst(&checks, octets_max),
+        Ok(AliasTarget::Unknown(what)) => critical(what),
         Err(problem) => critical(problem),
     }
 }

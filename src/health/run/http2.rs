@@ -20,7 +20,7 @@ pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
 /// A connection that is set up: who sends requests, and what must be driven meanwhile.
-pub(super) type Opened = (SendRequest<Bytes>, Connection<Box<dyn Stream>>);
+pub(super) type Http2Connection = (SendRequest<Bytes>, Connection<Box<dyn Stream>>);
 
 /// Connects, secures the connection if asked to, and opens HTTP/2 on it.
 pub(super) async fn open(
@@ -29,7 +29,7 @@ pub(super) async fn open(
     target: &Target,
     security: Option<Security<'_>>,
     deadline: Deadline,
-) -> Result<Opened, String> {
+) -> Result<Http2Connection, String> {
     let stream = dialer.connect(target, deadline).await?;
     let late = |limit| format!("no handshake with {target} within {limit:?}");
     deadline
@@ -42,7 +42,7 @@ async fn shake_hands(
     target: &Target,
     security: Option<Security<'_>>,
     stream: TcpStream,
-) -> Result<Opened, String> {
+) -> Result<Http2Connection, String> {
     let stream: Box<dyn Stream> = match security {
         Some(security) => Box::new(tls.secure(stream, &target.host, security).await?),
         None => Box::new(stream),

@@ -30,7 +30,7 @@ use crate::types::{Network, Status};
 
 use super::{Mechanism, Report};
 
-pub use self::alias::{Followed, FollowedCheck, Probe};
+pub use self::alias::{AliasTarget, FollowedCheck, Probe};
 use self::dial::Dialer;
 pub use self::tls::Roots;
 use self::tls::{Protocol, Security, Tls};

@@ -45,7 +45,7 @@ const WITHHELD: [&str; 10] = [
 ];
 
 /// What became of a program.
-struct Ended {
+struct ProgramOutcome {
     /// `None` where it did not end in time.
     status: Option<ExitStatus>,
     output: String,
@@ -53,8 +53,8 @@ struct Ended {
 
 pub(super) async fn run(args: &[String], deadline: Deadline, octets_max: usize) -> Report {
     match carry_out(args, deadline, octets_max).await {
-        Ok(Ended { status: None, .. }) => critical(late(deadline)),
-        Ok(Ended {
+        Ok(ProgramOutcome { status: None, .. }) => critical(late(deadline)),
+        Ok(ProgramOutcome {
             status: Some(status),
             output,
         }) => judge(status, output),
@@ -66,8 +66,8 @@ pub(super) async fn run(args: &[String], deadline: Deadline, octets_max: usize) 
 pub(super) async fn run_os_service(name: &str, deadline: Deadline, octets_max: usize) -> Report {
     let args = [SERVICE_MANAGER, "is-active", "--", name].map(str::to_owned);
     match carry_out(&args, deadline, octets_max).await {
-        Ok(Ended { status: None, .. }) => critical(late(deadline)),
-        Ok(Ended {
+        Ok(ProgramOutcome { status: None, .. }) => critical(late(deadline)),
+        Ok(ProgramOutcome {
             status: Some(status),
             output,
         }) => {
@@ -113,13 +113,13 @@ async fn carry_out(
     args: &[String],
     deadline: Deadline,
     octets_max: usize,
-) -> Result<Ended, String> {
+) -> Result<ProgramOutcome, String> {
     let (mut program, mut pipe) = start(args)?;
     let mut tail = Tail::new(octets_max);
     let end = deadline.within(watch(&mut program.child, &mut pipe, &mut tail));
     let Some(ended) = end.await else {
         // Dropping the program ends it whole.
-        return Ok(Ended {
+        return Ok(ProgramOutcome {
             status: None,
             output: String::new(),
         });
@@ -127,7 +127,7 @@ async fn carry_out(
     let status = ended.map_err(|error| format!("cannot wait for the program: {error}"))?;
     program.has_ended = true;
     read_left(&pipe, &mut tail);
-    Ok(Ended {
+    Ok(ProgramOutcome {
         status: Some(status),
         output: tail.into_text(),
     })

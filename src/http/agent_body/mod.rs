@@ -73,10 +73,10 @@ impl ServiceBody {
     ///
     /// # Errors
     /// 400: a value is not allowed.
-    pub(crate) fn check(self) -> Result<ServiceDefinition, ApiError> {
-        let definition = self.0.check()?;
+    pub(crate) fn validate(self) -> Result<ServiceDefinition, ApiError> {
+        let definition = self.0.validate()?;
         let mut checks = definition.checks.iter();
-        checks.try_for_each(CheckDefinition::check_url)?;
+        checks.try_for_each(CheckDefinition::validate_url)?;
         Ok(definition)
     }
 }
@@ -101,9 +101,9 @@ impl CheckBody {
     ///
     /// # Errors
     /// 400: a value is not allowed.
-    pub(crate) fn check(self) -> Result<CheckDefinition, ApiError> {
-        let definition = self.0.check()?;
-        definition.check_url()?;
+    pub(crate) fn validate(self) -> Result<CheckDefinition, ApiError> {
+        let definition = self.0.validate()?;
+        definition.validate_url()?;
         Ok(definition)
     }
 }

@@ -11,13 +11,13 @@ use super::*;
 
 fn service(text: &str) -> Result<ServiceDefinition, String> {
     let body: Result<ServiceBody, _> = decode_body(text.as_bytes());
-    body.and_then(ServiceBody::check)
+    body.and_then(ServiceBody::validate)
         .map_err(|error| format!("{} {}", error.status().as_u16(), error.text()))
 }
 
 fn check(text: &str) -> Result<CheckDefinition, String> {
     let body: Result<CheckBody, _> = decode_body(text.as_bytes());
-    body.and_then(CheckBody::check)
+    body.and_then(CheckBody::validate)
         .map_err(|error| format!("{} {}", error.status().as_u16(), error.text()))
 }
 
@@ -70,7 +70,10 @@ fn python_consul_writes_its_keys_in_lower_case() {
     )
     .unwrap();
     assert!(definition.service.enable_tag_override);
-    assert_eq!(definition.service.weights, Weights::checked(3, 1).unwrap());
+    assert_eq!(
+        definition.service.weights,
+        Weights::validated(3, 1).unwrap()
+    );
     let [ttl, http] = &definition.checks[..] else {
         panic!("{:?}", definition.checks);
     };
@@ -421,8 +424,8 @@ proptest! {
     #[test]
     fn any_json_is_taken_or_refused_with_400(text in body(FIELDS)) {
         let octets = text.as_bytes();
-        let service = decode_body(octets).and_then(ServiceBody::check);
-        let check = decode_body(octets).and_then(CheckBody::check);
+        let service = decode_body(octets).and_then(ServiceBody::validate);
+        let check = decode_body(octets).and_then(CheckBody::validate);
         let update = decode_body::<UpdateBody>(octets);
         for status in [status(service), status(check), status(update)] {
             prop_assert!(matches!(status, None | Some(400)), "{status:?}");

@@ -42,7 +42,7 @@ struct Candidate {
 
 /// What another server said when it was asked whether it is in a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Asked {
+enum PeerAnswer {
     /// It is in none.
     Free,
     /// It is in one already.
@@ -97,7 +97,7 @@ fn decide(
     own: &OwnServer,
     members: &[Member],
     status: &Status,
-    asked: &BTreeMap<ServerId, Asked>,
+    asked: &BTreeMap<ServerId, PeerAnswer>,
     early: bool,
 ) -> Decision {
     if status.is_initialized() {
@@ -158,14 +158,20 @@ fn mistake(own: &OwnServer, others: &[Candidate]) -> Option<String> {
 }
 
 /// Whoever has not been asked is asked; while one is in a cluster or silent, none is founded.
-fn wait_for_answers(others: &[Candidate], asked: &BTreeMap<ServerId, Asked>) -> Option<Decision> {
+fn wait_for_answers(
+    others: &[Candidate],
+    asked: &BTreeMap<ServerId, PeerAnswer>,
+) -> Option<Decision> {
     let said = |other: &&Candidate, answer| asked.get(&other.id) == Some(&answer);
-    if let Some(member) = others.iter().find(|other| said(other, Asked::InCluster)) {
+    if let Some(member) = others
+        .iter()
+        .find(|other| said(other, PeerAnswer::InCluster))
+    {
         let name = &member.peer.name;
         let text = format!("the cluster of {name} to take this server in");
         return Some(Decision::Wait(text));
     }
-    if let Some(silent) = others.iter().find(|other| said(other, Asked::Silent)) {
+    if let Some(silent) = others.iter().find(|other| said(other, PeerAnswer::Silent)) {
         let Peer { name, address } = &silent.peer;
         let text = format!("{name} to say at {address} whether it is in a cluster");
         return Some(Decision::Wait(text));
@@ -259,11 +265,11 @@ impl<M: Members> Driver<M> {
         }
     }
 
-    async fn ask(&self, address: SocketAddr) -> Asked {
+    async fn ask(&self, address: SocketAddr) -> PeerAnswer {
         match tokio::time::timeout(ANSWER, self.raft.is_in_cluster(address)).await {
-            Ok(Ok(true)) => Asked::InCluster,
-            Ok(Ok(false)) => Asked::Free,
-            Ok(Err(_)) | Err(_) => Asked::Silent,
+            Ok(Ok(true)) => PeerAnswer::InCluster,
+            Ok(Ok(false)) => PeerAnswer::Free,
+            Ok(Err(_)) | Err(_) => PeerAnswer::Silent,
         }
     }
 

@@ -3,7 +3,7 @@ use super::*;
 use crate::raft::Server;
 
 /// What a server decides that is in no cluster, after all others have said `answer`.
-fn decided(own: &OwnServer, members: &[Member], answer: Asked) -> Decision {
+fn decided(own: &OwnServer, members: &[Member], answer: PeerAnswer) -> Decision {
     let mut asked = BTreeMap::new();
     loop {
         match decide(own, members, &Status::default(), &asked, false) {
@@ -48,13 +48,16 @@ fn a_server_that_is_to_lead_alone_looks_first_for_those_that_it_is_to_join() {
         let asked = BTreeMap::from([(id(2), asked)]);
         decide(&own, members, &Status::default(), &asked, early)
     };
-    waits_for(&early(&[], Asked::Free, true), "it is to join");
-    assert_eq!(early(&[], Asked::Free, false), founded(&[1]));
+    waits_for(&early(&[], PeerAnswer::Free, true), "it is to join");
+    assert_eq!(early(&[], PeerAnswer::Free, false), founded(&[1]));
     let others = [server(1, 0), server(2, 0)];
     for soon in [true, false] {
-        waits_for(&early(&others, Asked::InCluster, soon), "the cluster of s2");
-        waits_for(&early(&others, Asked::Silent, soon), "s2 to say");
-        assert_eq!(early(&others, Asked::Free, soon), founded(&[1]));
+        waits_for(
+            &early(&others, PeerAnswer::InCluster, soon),
+            "the cluster of s2",
+        );
+        waits_for(&early(&others, PeerAnswer::Silent, soon), "s2 to say");
+        assert_eq!(early(&others, PeerAnswer::Free, soon), founded(&[1]));
     }
 }
 
@@ -88,11 +91,11 @@ fn a_server_with_a_log_founds_nothing() {
 fn exactly_one_of_three_founds_whoever_looks() {
     let members = [server(1, 3), server(2, 3), server(3, 3)];
     assert_eq!(
-        decided(&own(1, 3), &members, Asked::Free),
+        decided(&own(1, 3), &members, PeerAnswer::Free),
         founded(&[1, 2, 3])
     );
     for number in [2, 3] {
-        let decision = decided(&own(number, 3), &members, Asked::Free);
+        let decision = decided(&own(number, 3), &members, PeerAnswer::Free);
         waits_for(&decision, "s1 to found");
     }
 }
@@ -101,12 +104,12 @@ fn exactly_one_of_three_founds_whoever_looks() {
 fn only_one_server_needs_to_know_how_many_there_are_to_be() {
     let members = [server(1, 0), server(2, 0), server(3, 3)];
     assert_eq!(
-        decided(&own(3, 3), &members, Asked::Free),
+        decided(&own(3, 3), &members, PeerAnswer::Free),
         founded(&[1, 2, 3])
     );
     for number in [1, 2] {
         waits_for(
-            &decided(&own(number, 0), &members, Asked::Free),
+            &decided(&own(number, 0), &members, PeerAnswer::Free),
             "take this one in",
         );
     }
@@ -116,7 +119,7 @@ fn only_one_server_needs_to_know_how_many_there_are_to_be() {
 fn more_servers_than_expected_all_take_part() {
     let members = [server(1, 3), server(2, 3), server(3, 0), server(4, 3)];
     assert_eq!(
-        decided(&own(1, 3), &members, Asked::Free),
+        decided(&own(1, 3), &members, PeerAnswer::Free),
         founded(&[1, 2, 3, 4])
     );
 }
@@ -126,7 +129,7 @@ fn fewer_servers_than_expected_wait() {
     let gone = now(server(3, 3), MemberStatus::Failed);
     let members = [server(1, 3), server(2, 3), gone];
     waits_for(
-        &decided(&own(1, 3), &members, Asked::Free),
+        &decided(&own(1, 3), &members, PeerAnswer::Free),
         "3 servers, 2 here",
     );
 }
@@ -142,7 +145,7 @@ fn those_who_cannot_vote_do_not_count() {
     ] {
         let members = [server(1, 3), server(2, 3), other];
         waits_for(
-            &decided(&own(1, 3), &members, Asked::Free),
+            &decided(&own(1, 3), &members, PeerAnswer::Free),
             "3 servers, 2 here",
         );
     }
@@ -152,7 +155,7 @@ fn those_who_cannot_vote_do_not_count() {
 fn whoever_expects_another_number_is_named() {
     let members = [server(1, 3), server(2, 3), server(3, 5)];
     for number in [1, 2] {
-        let decision = decided(&own(number, 3), &members, Asked::Free);
+        let decision = decided(&own(number, 3), &members, PeerAnswer::Free);
         let Decision::Mistake(text) = decision else {
             panic!("{decision:?}");
         };
@@ -164,7 +167,7 @@ fn whoever_expects_another_number_is_named() {
 fn whoever_leads_alone_beside_those_who_wait_is_named() {
     let alone = with(server(3, 0), "bootstrap", "1");
     let members = [server(1, 3), server(2, 3), alone];
-    let decision = decided(&own(1, 3), &members, Asked::Free);
+    let decision = decided(&own(1, 3), &members, PeerAnswer::Free);
     let Decision::Mistake(text) = decision else {
         panic!("{decision:?}");
     };
@@ -174,14 +177,14 @@ fn whoever_leads_alone_beside_those_who_wait_is_named() {
 #[test]
 fn a_cluster_that_is_there_is_waited_for_and_not_founded_again() {
     let members = [server(1, 3), server(2, 3), server(3, 3)];
-    let decision = decided(&own(1, 3), &members, Asked::InCluster);
+    let decision = decided(&own(1, 3), &members, PeerAnswer::InCluster);
     waits_for(&decision, "cluster of s2");
 }
 
 #[test]
 fn whoever_does_not_answer_holds_the_beginning_up() {
     let members = [server(1, 3), server(2, 3), server(3, 3)];
-    let decision = decided(&own(1, 3), &members, Asked::Silent);
+    let decision = decided(&own(1, 3), &members, PeerAnswer::Silent);
     waits_for(&decision, "s2 to say at 10.0.0.2:8300");
 }
 

@@ -19,7 +19,7 @@ use crate::clock;
 use crate::raft::{Change, Raft, Status};
 
 use self::plan::plan;
-use self::records::{Called, History};
+use self::records::{CallHistory, History};
 use super::duty::Duty;
 use super::members::changed;
 use super::{Members, OwnServer};
@@ -32,7 +32,7 @@ const LOOK: Duration = Duration::from_secs(10);
 const PACE: Duration = Duration::from_millis(100);
 /// Longest pause after a change that failed; the first is [`PACE`].
 const RETRY_MAX: Duration = Duration::from_secs(5);
-/// Longest wait for a change to be decided.
+/// Longest wait for a change to be committed.
 const CHANGE: Duration = Duration::from_secs(10);
 /// Refusals that are logged in a minute: names in gossip are free, and anybody can make up many.
 const REFUSALS_MAX: usize = 10;
@@ -54,7 +54,7 @@ impl<M: Members> Duty for Voters<M> {
 
 async fn lead(own: &OwnServer, members: &impl Members, raft: &Raft) {
     let mut changes = members.members_changed();
-    let (mut history, mut called) = (History::default(), Called::default());
+    let (mut history, mut called) = (History::default(), CallHistory::default());
     let (mut refusals, mut retry) = (Refusals::default(), PACE);
     loop {
         changes.borrow_and_update();
@@ -139,7 +139,7 @@ impl Refusals {
     }
 }
 
-/// Whether it was decided in time.
+/// Whether it was committed in time.
 async fn carry_out(raft: &Raft, change: Change, why: &str) -> bool {
     match tokio::time::timeout(CHANGE, raft.change(change)).await {
         Ok(Ok(())) => {
@@ -151,7 +151,7 @@ async fn carry_out(raft: &Raft, change: Change, why: &str) -> bool {
             false
         }
         Err(_) => {
-            tracing::warn!("servers: not decided within {CHANGE:?} that {why}");
+            tracing::warn!("servers: not committed within {CHANGE:?} that {why}");
             false
         }
     }

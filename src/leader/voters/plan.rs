@@ -13,7 +13,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::gossip::tags;
-use crate::raft::{Change, Identity, Peer, Server, ServerId, Standing};
+use crate::raft::{Change, ClusterRelation, Identity, Peer, Server, ServerId};
 use crate::types::{Member, MemberStatus};
 
 use super::super::OwnServer;
@@ -56,14 +56,14 @@ pub(super) struct Plan {
     pub(super) change: Option<(Change, String)>,
     /// What is not done though gossip asks for it, and why.
     pub(super) refused: Vec<String>,
-    /// Who is to be called before more can be decided.
+    /// Who is to be called before more can be committed.
     pub(super) calls: BTreeSet<Place>,
     /// Whether time alone will bring another decision.
     pub(super) soon: bool,
 }
 
 /// A server as gossip has it.
-struct Seen {
+struct GossipServer {
     id: ServerId,
     peer: Peer,
     bootstrap: bool,
@@ -71,11 +71,11 @@ struct Seen {
     status: MemberStatus,
 }
 
-fn seen(own: &OwnServer, members: &[Member]) -> Vec<Seen> {
+fn seen(own: &OwnServer, members: &[Member]) -> Vec<GossipServer> {
     let servers = members.iter().filter_map(tags::Server::of);
     let peers = servers.filter(|server| server.is_herald() && server.datacenter == own.datacenter);
     let seen = peers.filter_map(|server| {
-        Some(Seen {
+        Some(GossipServer {
             id: server.id?.into(),
             peer: Peer {
                 name: server.name,
@@ -88,7 +88,7 @@ fn seen(own: &OwnServer, members: &[Member]) -> Vec<Seen> {
     });
     // This server knows better than any gossip that it is there, and where.
     let others = seen.filter(|server| server.id != own.id);
-    let own = Seen {
+    let own = GossipServer {
         id: own.id,
         peer: own.peer.clone(),
         bootstrap: own.bootstrap,
@@ -129,14 +129,14 @@ type Decision = Option<(Change, String)>;
 struct Planner<'a> {
     own: &'a OwnServer,
     servers: &'a [Server],
-    seen: Vec<Seen>,
+    seen: Vec<GossipServer>,
     records: &'a BTreeMap<ServerId, Record>,
     calls: &'a Calls,
 }
 
 impl Planner<'_> {
-    fn alive(&self) -> impl Iterator<Item = &Seen> {
-        let alive = |seen: &&Seen| seen.status == MemberStatus::Alive;
+    fn alive(&self) -> impl Iterator<Item = &GossipServer> {
+        let alive = |seen: &&GossipServer| seen.status == MemberStatus::Alive;
         self.seen.iter().filter(alive)
     }
 
@@ -147,7 +147,7 @@ impl Planner<'_> {
 
     /// Whether the leader misses the server as gossip does.
     fn is_dead(&self, server: &Server) -> bool {
-        let is_there = |seen: &Seen| {
+        let is_there = |seen: &GossipServer| {
             seen.id == server.id
                 && matches!(seen.status, MemberStatus::Alive | MemberStatus::Leaving)
         };
@@ -187,9 +187,9 @@ impl Planner<'_> {
                         continue;
                     };
                     let proven =
-                        identity.standing == Standing::Proven && identity.peer == seen.peer;
+                        identity.standing == ClusterRelation::Proven && identity.peer == seen.peer;
                     // One that never got anything of the log has nothing to prove it with.
-                    let free = identity.standing == Standing::Free && !server.voter;
+                    let free = identity.standing == ClusterRelation::Free && !server.voter;
                     if !(proven || free) {
                         plan.refused.push(format!(
                             "{name} keeps its place at {was}: what answers at {address} cannot \
@@ -221,7 +221,8 @@ impl Planner<'_> {
             if self.silent(server.id) < DEAD_AFTER {
                 plan.soon = true;
                 let identity = self.call((server.id, server.peer.address), plan);
-                let confirmed = |it: &Identity| it.standing == Standing::Proven && it.leaving;
+                let confirmed =
+                    |it: &Identity| it.standing == ClusterRelation::Proven && it.leaving;
                 if !identity.is_some_and(confirmed) {
                     continue;
                 }
@@ -341,8 +342,9 @@ impl Planner<'_> {
                 }
                 continue;
             };
-            let returns = identity.standing == Standing::Proven && identity.peer == seen.peer;
-            if !returns && identity.standing != Standing::Free {
+            let returns =
+                identity.standing == ClusterRelation::Proven && identity.peer == seen.peer;
+            if !returns && identity.standing != ClusterRelation::Free {
                 plan.refused.push(format!(
                     "{name} at {address} is not taken in: it has the log of another cluster. If it \
                      is to be a part of this one, stop it, move the directory `raft` of its data \

@@ -92,9 +92,9 @@ impl Call {
 
 /// Places that were called.
 #[derive(Debug, Default)]
-pub(super) struct Called(BTreeMap<Place, Call>);
+pub(super) struct CallHistory(BTreeMap<Place, Call>);
 
-impl Called {
+impl CallHistory {
     /// Answers that still hold.
     pub(super) fn answers(&self, now: Instant) -> Calls {
         let fresh = self.0.iter().filter(|(_, call)| now < call.until);
@@ -189,7 +189,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_place_without_an_answer_is_called_again_after_longer_and_longer_pauses() {
-        let (mut called, place) = (Called::default(), (ID, ([127, 0, 0, 1], 1).into()));
+        let (mut called, place) = (CallHistory::default(), (ID, ([127, 0, 0, 1], 1).into()));
         let mut pauses = Vec::new();
         for calls in 1..=8 {
             let now = clock::now();

@@ -12,7 +12,7 @@ use crate::local::kept::Record;
 use crate::types::{CheckId, NODE_MAINTENANCE, SERVICE_MAINTENANCE, Service, ServiceId, Status};
 
 /// The check of a maintenance: its id, and what it is if it is to begin.
-type Wanted = (CheckId, Option<CheckDefinition>);
+type MaintenanceCheck = (CheckId, Option<CheckDefinition>);
 
 impl Core {
     /// What is to be kept of [`Core::node_maintenance`].
@@ -52,7 +52,7 @@ impl Core {
         service.ok_or_else(|| UnknownService { id: id.to_string() })
     }
 
-    fn plan_maintenance(&self, (id, check): Wanted) -> Vec<Record> {
+    fn plan_maintenance(&self, (id, check): MaintenanceCheck) -> Vec<Record> {
         match (check, self.state.check(&id).is_some()) {
             (Some(check), false) => vec![Record::Check(id, Arc::new(check))],
             (None, true) => vec![Record::NoCheck(id)],
@@ -60,7 +60,12 @@ impl Core {
         }
     }
 
-    fn maintenance(&mut self, now: Instant, (id, check): Wanted, service: Option<&Arc<Service>>) {
+    fn maintenance(
+        &mut self,
+        now: Instant,
+        (id, check): MaintenanceCheck,
+        service: Option<&Arc<Service>>,
+    ) {
         match (check, self.state.check(&id).is_some()) {
             (Some(check), false) => {
                 tracing::info!(check = %id, reason = %check.notes, "maintenance begins");
@@ -77,13 +82,16 @@ impl Core {
     }
 }
 
-fn of_node(reason: Option<&str>) -> Wanted {
+fn of_node(reason: Option<&str>) -> MaintenanceCheck {
     let id = NODE_MAINTENANCE.parse().expect("the id is short");
     let check = reason.map(|reason| check("node", "Node Maintenance Mode", reason));
     (id, check)
 }
 
-fn of_service(service: &Service, reason: Option<&str>) -> Result<Wanted, MaintenanceError> {
+fn of_service(
+    service: &Service,
+    reason: Option<&str>,
+) -> Result<MaintenanceCheck, MaintenanceError> {
     let id = format!("{SERVICE_MAINTENANCE}{}", service.id).parse()?;
     let check = reason.map(|reason| CheckDefinition {
         service_id: Some(service.id.clone()),

@@ -25,11 +25,11 @@ use super::Limits;
 use super::definition::{self, CheckDefinition, ServiceDefinition};
 use super::error::{RegisterError, ReportError, UnknownCheck, UnknownService};
 use super::followers::Followers;
-use super::pending::Pending;
+use super::pending::DirtyEntries;
 use super::state::{LocalCheck, LocalState};
 use super::turns::Turns;
 use files::FromFiles;
-use kept::Keeping;
+use kept::DiskState;
 use runs::FirstRuns;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,16 +53,16 @@ pub(super) struct Core {
     /// Spreads turns, so that checks registered together do not run together.
     random: SmallRng,
     first_runs: FirstRuns,
-    pending: Pending,
+    pending: DirtyEntries,
     generation: u64,
     files: FromFiles,
-    keeping: Keeping,
+    keeping: DiskState,
 }
 
 impl Core {
     /// Nothing yet. `seed` decides when in its interval each check runs for the first time.
     pub(super) fn new(limits: Limits, server: bool, node: NodeName, seed: u64) -> Self {
-        let pending = Pending::new(limits.services_max + limits.checks_max);
+        let pending = DirtyEntries::new(limits.services_max + limits.checks_max);
         Self {
             turns: Turns::new(limits.checks_max),
             followers: Followers::new(node),
@@ -76,7 +76,7 @@ impl Core {
             pending,
             generation: 0,
             files: FromFiles::default(),
-            keeping: Keeping::default(),
+            keeping: DiskState::default(),
         }
     }
 
@@ -84,7 +84,7 @@ impl Core {
         &self.state
     }
 
-    pub(super) fn pending(&mut self) -> &mut Pending {
+    pub(super) fn pending(&mut self) -> &mut DirtyEntries {
         &mut self.pending
     }
 

@@ -24,7 +24,7 @@ mod record;
 mod shape;
 
 use journal::{Journal, Kind};
-pub(super) use record::{Known, Record};
+pub(super) use record::{Record, SavedHealth};
 
 const REGISTRATIONS: Kind = Kind {
     name: "registrations",
@@ -87,13 +87,13 @@ pub enum OpenError {
 
 /// Everything that was found on the disk.
 #[derive(Debug, Default)]
-pub(super) struct Found {
+pub(super) struct DiskContent {
     pub(super) services: BTreeMap<ServiceId, Arc<Service>>,
     pub(super) checks: BTreeMap<CheckId, Arc<CheckDefinition>>,
-    pub(super) states: BTreeMap<CheckId, Known>,
+    pub(super) states: BTreeMap<CheckId, SavedHealth>,
 }
 
-impl Found {
+impl DiskContent {
     /// Takes note of what a line says, later ones winning.
     pub(super) fn take(&mut self, record: Record) {
         match record {
@@ -115,9 +115,9 @@ impl Found {
 
 /// Reads what is registered below `data_dir` and leaves the files alone, though an agent may be
 /// using them. Finds nothing where they cannot be read.
-pub(super) fn look(data_dir: &Path) -> Found {
+pub(super) fn look(data_dir: &Path) -> DiskContent {
     let path = data_dir.join("local").join(REGISTRATIONS.name);
-    let mut found = Found::default();
+    let mut found = DiskContent::default();
     for record in journal::look(&path, REGISTRATIONS).into_iter().flatten() {
         found.take(record);
     }
@@ -158,7 +158,7 @@ impl Present {
 
 /// The files, open. Every call may wait for the disk.
 #[derive(Debug)]
-pub(super) struct Kept {
+pub(super) struct LocalFiles {
     registrations: Journal,
     checks: Journal,
     present: Present,
@@ -166,12 +166,12 @@ pub(super) struct Kept {
     _lock: File,
 }
 
-impl Kept {
+impl LocalFiles {
     /// Opens or makes the files below `data_dir` and reads them.
     ///
     /// # Errors
     /// [`OpenError`].
-    pub(super) fn open(data_dir: &Path) -> Result<(Self, Found), OpenError> {
+    pub(super) fn open(data_dir: &Path) -> Result<(Self, DiskContent), OpenError> {
         let directory = data_dir.join("local");
         DirBuilder::new()
             .recursive(true)
@@ -181,7 +181,7 @@ impl Kept {
         let lock = lock(&directory)?;
         let (registrations, lines) = Journal::open(&directory, REGISTRATIONS)?;
         let (checks, states) = Journal::open(&directory, CHECKS)?;
-        let (mut found, mut present) = (Found::default(), Present::default());
+        let (mut found, mut present) = (DiskContent::default(), Present::default());
         for record in lines.into_iter().chain(states).flatten() {
             present.take(&record);
             found.take(record);
@@ -256,7 +256,7 @@ impl Kept {
 
 /// What was registered at an agent that has not started yet. Nobody else can open it meanwhile.
 #[derive(Debug)]
-pub struct Storage(pub(super) Option<(Kept, Found)>);
+pub struct Storage(pub(super) Option<(LocalFiles, DiskContent)>);
 
 impl Storage {
     /// Opens or makes the files below `data_dir`; without one, nothing is kept.
@@ -264,7 +264,7 @@ impl Storage {
     /// # Errors
     /// [`OpenError`].
     pub fn open(data_dir: Option<&Path>) -> Result<Self, OpenError> {
-        data_dir.map(Kept::open).transpose().map(Self)
+        data_dir.map(LocalFiles::open).transpose().map(Self)
     }
 }
 

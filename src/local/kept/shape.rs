@@ -74,7 +74,7 @@ impl ServiceShape {
         }
     }
 
-    pub(super) fn check(self) -> Result<Service, ShapeError> {
+    pub(super) fn validate(self) -> Result<Service, ShapeError> {
         let tagged = self.tagged_addresses.into_iter();
         let tagged: TaggedAddresses = tagged
             .map(|(label, address, port)| {
@@ -84,14 +84,14 @@ impl ServiceShape {
             .collect();
         let rest = BASE64.decode(self.rest.as_bytes());
         let (passing, warning) = self.weights;
-        let weights = Weights::checked(passing.into(), warning.into());
+        let weights = Weights::validated(passing.into(), warning.into());
         Ok(Service {
             id: self.id.parse().map_err(|error| ShapeError::new(&error))?,
             name: self.name.parse().map_err(|error| ShapeError::new(&error))?,
             tags: self.tags.into_iter().map(Into::into).collect(),
             address: Address::from_text(&self.address),
             port: self.port,
-            meta: Meta::checked_of_service(self.meta).map_err(|error| ShapeError::new(&error))?,
+            meta: Meta::validated_of_service(self.meta).map_err(|error| ShapeError::new(&error))?,
             weights: weights.map_err(|error| ShapeError::new(&error))?,
             enable_tag_override: self.enable_tag_override,
             tagged_addresses: (!tagged.is_empty()).then(|| Box::new(tagged)),
@@ -196,11 +196,11 @@ impl CheckShape {
         }
     }
 
-    pub(super) fn check(self) -> Result<CheckDefinition, ShapeError> {
+    pub(super) fn validate(self) -> Result<CheckDefinition, ShapeError> {
         let mechanism = if self.maintenance {
             Mechanism::Maintenance
         } else {
-            let checked = Mechanism::checked(self.means.settings());
+            let checked = Mechanism::validated(self.means.settings());
             checked.map_err(|error| ShapeError::new(&error))?
         };
         let status = self.status.map(|status| status.parse()).transpose();

@@ -18,8 +18,8 @@ impl DataDir {
         Self(std::env::temp_dir().join(name))
     }
 
-    fn open(&self) -> (Kept, Found) {
-        Kept::open(&self.0).unwrap()
+    fn open(&self) -> (LocalFiles, DiskContent) {
+        LocalFiles::open(&self.0).unwrap()
     }
 
     fn registrations(&self) -> PathBuf {
@@ -72,7 +72,7 @@ fn what_was_kept_is_found() {
         status: Status::Warning,
         output: "so\nso".into(),
     };
-    let known = Known {
+    let known = SavedHealth {
         report,
         until: None,
     };
@@ -140,7 +140,7 @@ fn a_later_version_is_refused_and_stays_as_it_is() {
     let data_dir = three();
     let text = "{\"herald\":\"registrations\",\"version\":2,\"more\":[]}\nwhatever\n";
     data_dir.change(|octets| *octets = text.into());
-    let error = Kept::open(&data_dir.0).unwrap_err().to_string();
+    let error = LocalFiles::open(&data_dir.0).unwrap_err().to_string();
     let path = data_dir.registrations();
     let expected = format!("{} has version 2, this herald knows 1", path.display());
     assert!(error.starts_with(&expected), "{error}");
@@ -151,7 +151,7 @@ fn a_later_version_is_refused_and_stays_as_it_is() {
 fn a_data_directory_has_one_agent_at_a_time() {
     let data_dir = DataDir::new();
     let (kept, _) = data_dir.open();
-    let error = Kept::open(&data_dir.0).unwrap_err();
+    let error = LocalFiles::open(&data_dir.0).unwrap_err();
     assert!(matches!(error, OpenError::InUse { .. }), "{error}");
     drop(kept);
     data_dir.open();
@@ -179,7 +179,7 @@ fn the_files_stay_small_however_often_the_same_changes() {
             output,
         };
         let until = None;
-        Record::State(check.clone(), Known { report, until })
+        Record::State(check.clone(), SavedHealth { report, until })
     };
     for number in 0..2_000 {
         let all = || vec![state(number - 1)];

@@ -1,7 +1,7 @@
 //! Finds where the catalog differs from what this agent knows: anti-entropy.
 
 use crate::local::core::Core;
-use crate::local::pending::Pending;
+use crate::local::pending::DirtyEntries;
 use crate::store::catalog::NodeEntry;
 use crate::types::{Check, Node, SERF_HEALTH, SERVERS_SERVICE, Service};
 
@@ -10,9 +10,9 @@ use crate::types::{Check, Node, SERF_HEALTH, SERVERS_SERVICE, Service};
 /// ones that the servers keep on every node.
 ///
 /// A service that allows others to change its tags takes on the catalog's.
-pub(super) fn differences(core: &mut Core, node: &Node, entry: Option<&NodeEntry>) -> Pending {
+pub(super) fn differences(core: &mut Core, node: &Node, entry: Option<&NodeEntry>) -> DirtyEntries {
     adopt_tags(core, entry);
-    let mut differences = Pending::new(usize::MAX);
+    let mut differences = DirtyEntries::new(usize::MAX);
     differences.node = entry.is_none_or(|entry| *entry.node != *node);
     let state = core.state();
     for service in state.services() {

@@ -8,13 +8,13 @@ use super::pace;
 use crate::api::MethodError;
 use crate::clock;
 use crate::local::SyncConfig;
-use crate::local::pending::Pending;
+use crate::local::pending::DirtyEntries;
 use crate::store::catalog::Operation;
 
 /// What was refused for want of room.
 #[derive(Debug)]
-pub(super) struct Held {
-    entries: Pending,
+pub(super) struct DeferredEntries {
+    entries: DirtyEntries,
     /// Why the first of them was refused.
     first: Option<MethodError>,
     is_told: bool,
@@ -32,11 +32,11 @@ pub(super) enum News {
     Taken,
 }
 
-impl Held {
+impl DeferredEntries {
     /// None.
     pub(super) fn new(config: &SyncConfig) -> Self {
         Self {
-            entries: Pending::new(usize::MAX),
+            entries: DirtyEntries::new(usize::MAX),
             first: None,
             is_told: false,
             retry_at: None,
@@ -67,7 +67,7 @@ impl Held {
     }
 
     /// Hands them over to be tried again.
-    pub(super) fn take(&mut self) -> Pending {
+    pub(super) fn take(&mut self) -> DirtyEntries {
         self.retry_at = None;
         self.entries.take()
     }

@@ -24,10 +24,10 @@ use crate::metrics::Metrics;
 use crate::store::catalog::Operation;
 use crate::types::{Consistency, RequestContext};
 
-use super::pending::Pending;
+use super::pending::DirtyEntries;
 use super::state::LocalState;
 use super::{Shared, SyncConfig, sleep_until};
-use held::{Held, News};
+use held::{DeferredEntries, News};
 pub use pace::NodeCount;
 
 /// Operations in one command: bounds its size in the log.
@@ -67,9 +67,9 @@ impl Counts {
 
 /// What the log says of failures: not the same thing again and again.
 #[derive(Debug, Default)]
-struct Told(Option<MethodError>);
+struct FailureLog(Option<MethodError>);
 
-impl Told {
+impl FailureLog {
     /// A round has failed. Whether that is to be told: it is the first time, or for another reason.
     fn failure(&mut self, error: &MethodError) -> bool {
         let before = self.0.replace(error.clone());
@@ -88,8 +88,8 @@ impl Sync {
         let begin = clock::now();
         let mut compare_at = begin;
         let mut pause = self.config.retry_min;
-        let mut told = Told::default();
-        let mut held = Held::new(&self.config);
+        let mut told = FailureLog::default();
+        let mut held = DeferredEntries::new(&self.config);
         loop {
             tokio::select! {
                 () = self.shared.sync_wake.notified() => {}
@@ -137,7 +137,11 @@ impl Sync {
     }
 
     /// Compares if it is time to, and tells what is pending. Whether it compared.
-    async fn round(&self, compare_at: Instant, held: &mut Held) -> Result<bool, MethodError> {
+    async fn round(
+        &self,
+        compare_at: Instant,
+        held: &mut DeferredEntries,
+    ) -> Result<bool, MethodError> {
         let compare = compare_at <= clock::now() || self.shared.core().pending().compare;
         let (work, state, generation) = self.gather(compare).await?;
         match self.tell(&work, &state, held).await {
@@ -160,7 +164,7 @@ impl Sync {
     }
 
     /// What is to be told, the state to tell it from, and the generation that is complete then.
-    async fn gather(&self, compare: bool) -> Result<(Pending, LocalState, u64), MethodError> {
+    async fn gather(&self, compare: bool) -> Result<(DirtyEntries, LocalState, u64), MethodError> {
         let node = self.shared.node.load_full();
         let catalog = if compare {
             let context = RequestContext {
@@ -192,9 +196,9 @@ impl Sync {
     /// comparison, and what there is no room for is `held`.
     async fn tell(
         &self,
-        work: &Pending,
+        work: &DirtyEntries,
         state: &LocalState,
-        held: &mut Held,
+        held: &mut DeferredEntries,
     ) -> Result<bool, MethodError> {
         let operations = plan::operations(&self.shared.node.load(), state, work);
         let context = RequestContext::default();

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::local::pending::Pending;
+use crate::local::pending::DirtyEntries;
 use crate::local::state::LocalState;
 use crate::store::catalog::{Deregistration, Operation, Registration};
 use crate::types::{Check, Node, Service, ServiceId};
@@ -10,7 +10,11 @@ use crate::types::{Check, Node, Service, ServiceId};
 /// The operations that bring the pending entries in line with `state`. Removals come first; a
 /// service and its checks form one registration, since it must never be answered without them. Checks
 /// of services that are in place go before new services, which may have taken over their ids.
-pub(super) fn operations(node: &Node, state: &LocalState, pending: &Pending) -> Vec<Operation> {
+pub(super) fn operations(
+    node: &Node,
+    state: &LocalState,
+    pending: &DirtyEntries,
+) -> Vec<Operation> {
     let mut operations = Vec::with_capacity(pending.len() + 1);
     if pending.node {
         operations.push(register(node, false, None, Vec::new()));

@@ -381,7 +381,7 @@ async fn what_a_full_catalog_refuses_enters_once_there_is_room_and_the_others_at
 #[tokio::test(start_paused = true)]
 async fn a_full_catalog_is_told_of_once_and_tried_at_growing_intervals() {
     let config = SyncConfig::default();
-    let mut held = Held::new(&config);
+    let mut held = DeferredEntries::new(&config);
     assert_eq!(held.settle(&config), None);
     let full = || MethodError::Remote(crate::api::RemoteError::Refused("full".into()));
     let mut pauses = Vec::new();
@@ -537,7 +537,7 @@ fn only_what_would_be_refused_again_is_a_refusal() {
 
 #[test]
 fn the_same_failure_is_told_once() {
-    let mut told = Told::default();
+    let mut told = FailureLog::default();
     let no_servers = || MethodError::NoServers;
     let no_path = MethodError::NoPathToDatacenter;
     assert!(!told.success());

@@ -19,8 +19,8 @@ use redb::{
 use crate::raft::types::Types;
 
 use super::claim::Claim;
+use super::committed::{CommitFile, confirmed};
 use super::condition::room;
-use super::decided::{Decided, confirmed};
 use super::facts::{Fact, Facts};
 use super::record::{FORMAT, decode_entry, decode_format, encode_entry, seal, unseal};
 use super::view::View;
@@ -101,7 +101,7 @@ pub(super) enum Change {
 pub(super) struct Disk {
     path: PathBuf,
     open: RwLock<Option<Open>>,
-    decided: Decided,
+    committed: CommitFile,
 }
 
 /// The database goes before the lock does.
@@ -128,8 +128,8 @@ impl Disk {
         let Claim { directory, lock } = claim;
         let directory = directory.as_path();
         let path = directory.join(FILE);
-        let decided = Decided::open(directory);
-        let (decided, told) = decided.map_err(|source| OpenError::Io {
+        let committed = CommitFile::open(directory);
+        let (committed, told) = committed.map_err(|source| OpenError::Io {
             path: path.clone(),
             source,
         })?;
@@ -152,15 +152,15 @@ impl Disk {
         let disk = Self {
             path,
             open,
-            decided,
+            committed,
         };
         Ok((disk, window))
     }
 
-    /// Keeps how far the log is decided until a transaction does; survives the process, not a power
+    /// Keeps how far the log is committed until a transaction does; survives the process, not a power
     /// failure.
     pub(super) fn decide(&self, position: &LogIdOf<Types>) {
-        self.decided.write(position);
+        self.committed.write(position);
     }
 
     /// Writes `changes` in this order, and removes up to `remove_max` of the entries before
@@ -313,7 +313,7 @@ fn scan(
     database: &Database,
     path: &Path,
     recent_max: usize,
-    decided: Option<LogIdOf<Types>>,
+    committed: Option<LogIdOf<Types>>,
 ) -> Result<Window, OpenError> {
     let transaction = database
         .begin_read()
@@ -330,14 +330,14 @@ fn scan(
         let index = index.value();
         let entry = decode_entry(index, value.value())
             .map_err(|error| damaged(path, &format!("entry {index}: {error}")))?;
-        if decided.is_some_and(|decided| decided.index == index) {
+        if committed.is_some_and(|committed| committed.index == index) {
             found = Some(entry.log_id);
         }
         let appended = window.append(entry);
         appended.map_err(|error| damaged(path, &format!("entry {index}: {error}")))?;
         window.set_durable(u64::MAX);
     }
-    let confirmed = decided.and_then(|decided| confirmed(decided, found, window.last()));
+    let confirmed = committed.and_then(|committed| confirmed(committed, found, window.last()));
     if confirmed > window.facts().committed
         && let Some(confirmed) = confirmed
     {

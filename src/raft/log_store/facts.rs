@@ -14,7 +14,7 @@ use super::record::{
 pub(super) struct Facts {
     /// Whom this server follows, or would.
     pub(super) vote: Option<VoteOf<Types>>,
-    /// How far the log was known to be decided.
+    /// How far the log was known to be committed.
     pub(super) committed: Option<LogIdOf<Types>>,
     /// The last entry that was removed from the start of the log.
     pub(super) purged: Option<LogIdOf<Types>>,

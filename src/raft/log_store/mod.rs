@@ -2,15 +2,15 @@
 //!
 //! `window` is the log as it was accepted, `disk` the file and `writer` the way from one to the
 //! other; `record` and `facts` say how it looks there. Entries are readable as soon as they are
-//! accepted, and acknowledged once they last. `decided` bridges the time until the log says itself
-//! how far it is decided.
+//! accepted, and acknowledged once they last. `committed` bridges the time until the log says itself
+//! how far it is committed.
 //!
 //! **Invariant**: whatever was acknowledged is there after the power fails.
 //! **Invariant**: what is read is what was written, or an error.
 
 mod claim;
+mod committed;
 mod condition;
-mod decided;
 mod disk;
 mod facts;
 mod load;

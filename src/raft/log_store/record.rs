@@ -1,4 +1,4 @@
-//! How the log looks on disk, octet by octet: nothing here depends on how the consensus library
+//! How the log looks on disk, octet by octet: nothing here depends on how openraft
 //! serialises its types, so that an update of it cannot change the format.
 //!
 //! All integers are big-endian. A value ends with the crc32c of its key and of all octets before

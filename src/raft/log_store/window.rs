@@ -24,7 +24,7 @@ pub(super) struct NotNext {
 
 /// Where the entries of a range are.
 #[derive(Debug)]
-pub(super) struct Found {
+pub(super) struct RangePlace {
     /// Those that are on disk only; empty if there are none.
     pub(super) old: Range<u64>,
     /// Those that follow.
@@ -75,8 +75,8 @@ impl Window {
         self.last
     }
 
-    /// How far the log is known to be decided, as far as it is here: one that was cut short by a
-    /// snapshot that never got whole is not longer than its entries. Those are decided only if the
+    /// How far the log is known to be committed, as far as it is here: one that was cut short by a
+    /// snapshot that never got whole is not longer than its entries. Those are committed only if the
     /// same leader wrote them: others may be about to be overwritten.
     pub(super) fn committed(&self) -> Option<LogIdOf<Types>> {
         let (committed, last) = (self.facts.committed?, self.last?);
@@ -179,7 +179,7 @@ impl Window {
     /// Where the entries of `range` are, as far as there are any; of the recent ones not more than
     /// `octets_max`, unless the first is longer. They are left out if older ones come first and
     /// `octets_max` is not the greatest number that there is.
-    pub(super) fn find(&self, range: &Range<u64>, octets_max: usize) -> Found {
+    pub(super) fn find(&self, range: &Range<u64>, octets_max: usize) -> RangePlace {
         let end = range.end.min(self.next);
         let start = range.start.clamp(self.first, end.max(self.first));
         let recent_first = self.recent_first();
@@ -199,7 +199,7 @@ impl Window {
                 recent.push(entry.clone());
             }
         }
-        Found { old, recent }
+        RangePlace { old, recent }
     }
 
     fn is_empty(&self) -> bool {

@@ -33,7 +33,7 @@ use super::window::Window;
 const ENTRIES_MAX: usize = 65_536;
 /// Octets that may wait for the disk, unless one append alone has more.
 const OCTETS_MAX: usize = 64 << 20;
-/// How often the position that is decided is written, at most: `decided` has it at once.
+/// How often the position that is committed is written, at most: `committed` has it at once.
 const COMMITTED_DELAY: Duration = Duration::from_millis(100);
 /// How long after the agent began to stop further changes are still accepted.
 const STOP_DELAY: Duration = Duration::from_millis(500);
@@ -48,7 +48,7 @@ const REMOVE_MIN: usize = 4_096;
 pub(super) enum Waiter {
     /// Nobody.
     Nobody,
-    /// The consensus library.
+    /// openraft.
     Flushed(IOFlushed<Types>),
     /// A caller.
     Durable(oneshot::Sender<io::Result<()>>),
@@ -80,7 +80,7 @@ pub(super) struct Shared {
 struct State {
     window: Window,
     queue: Queue,
-    /// When the position that is decided was changed and not written yet.
+    /// When the position that is committed was changed and not written yet.
     committed_since: Option<Instant>,
     /// Purged entries are on disk still.
     removing: bool,
@@ -449,7 +449,7 @@ impl State {
         self.abandoned || self.stop_by.is_some_and(|at| at <= now)
     }
 
-    /// What waits; with the position that is decided only if that is `due`.
+    /// What waits; with the position that is committed only if that is `due`.
     fn take(&mut self, due: bool) -> Batch {
         self.removing = false;
         let mut queue = std::mem::take(&mut self.queue);

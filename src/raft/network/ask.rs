@@ -12,7 +12,7 @@ use super::target::{Dialler, Target};
 use crate::raft::peer::{AskError, Asks};
 use crate::raft::types::{Proposal, ServerId};
 use crate::raft::{FreshError, Identity, ProposeError};
-use crate::rpc::Pending;
+use crate::rpc::BoxFuture;
 use crate::store::Outcome;
 use crate::types::{Consistency, Index};
 
@@ -148,7 +148,7 @@ impl Asks for Ask {
         leader: ServerId,
         address: SocketAddr,
         commands: Vec<Bytes>,
-    ) -> Pending<'_, Result<Vec<Result<Outcome, ProposeError>>, AskError>> {
+    ) -> BoxFuture<'_, Result<Vec<Result<Outcome, ProposeError>>, AskError>> {
         Box::pin(self.propose(leader, address, commands))
     }
 
@@ -157,11 +157,11 @@ impl Asks for Ask {
         leader: ServerId,
         address: SocketAddr,
         consistency: Consistency,
-    ) -> Pending<'_, Result<Result<Index, FreshError>, AskError>> {
+    ) -> BoxFuture<'_, Result<Result<Index, FreshError>, AskError>> {
         Box::pin(self.read_index(leader, address, consistency))
     }
 
-    fn is_in_cluster(&self, address: SocketAddr) -> Pending<'_, std::io::Result<bool>> {
+    fn is_in_cluster(&self, address: SocketAddr) -> BoxFuture<'_, std::io::Result<bool>> {
         Box::pin(self.is_in_cluster(address))
     }
 
@@ -169,7 +169,7 @@ impl Asks for Ask {
         &self,
         id: ServerId,
         address: SocketAddr,
-    ) -> Pending<'_, std::io::Result<Identity>> {
+    ) -> BoxFuture<'_, std::io::Result<Identity>> {
         Box::pin(self.identify(id, address))
     }
 }

@@ -36,7 +36,7 @@ pub(super) fn append<'de, D: Deserializer<'de>>(
     from: D,
 ) -> Result<AppendEntriesRequest<Types>, D::Error> {
     let append = Append::deserialize(from)?;
-    let entries = append.entries.0.into_iter().map(Entry::check);
+    let entries = append.entries.0.into_iter().map(Entry::validate);
     Ok(AppendEntriesRequest {
         vote: append.vote,
         prev_log_id: append.prev_log_id,
@@ -76,7 +76,7 @@ struct Servers {
 }
 
 impl Entry {
-    fn check(self) -> Result<EntryOf<Types>, String> {
+    fn validate(self) -> Result<EntryOf<Types>, String> {
         let payload = match self.payload {
             Payload::Blank => EntryPayload::Blank,
             Payload::Normal(command) => EntryPayload::Normal(command),

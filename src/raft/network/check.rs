@@ -1,5 +1,5 @@
 //! Whether a message makes sense before anybody acts on it: it belongs on its connection, speaks
-//! for its sender only, and holds nothing that the log or the consensus library could not live with.
+//! for its sender only, and holds nothing that the log or openraft could not live with.
 //!
 //! The library takes what a server of the cluster says for true, and panics, or keeps it for good,
 //! where no server could have said it. So what no server can say ends here.
@@ -69,7 +69,7 @@ pub(super) fn check(
 ///
 /// # Errors
 /// `InvalidData`: nobody could.
-pub(super) fn check_commands(commands: &[Proposal]) -> io::Result<Result<(), String>> {
+pub(super) fn validate_commands(commands: &[Proposal]) -> io::Result<Result<(), String>> {
     for Proposal(command) in commands {
         match stored::decode(command) {
             Ok(_) => {}
@@ -104,7 +104,7 @@ impl Sender {
                 // which says so, and is read once the release is here.
                 EntryPayload::Normal(Proposal(command)) => stored::verify(command)
                     .map_err(|error| invalid(&format!("an entry that is no command: {error}"))),
-                EntryPayload::Membership(servers) => check_servers(servers),
+                EntryPayload::Membership(servers) => validate_servers(servers),
             })
     }
 
@@ -131,7 +131,7 @@ impl Sender {
                 commit.leader_id <= last.leader_id
             };
             if !ordered {
-                return Err(invalid("what is decided is in no log with these entries"));
+                return Err(invalid("what is committed is in no log with these entries"));
             }
         }
         for id in last.into_iter().chain(commit) {
@@ -170,7 +170,7 @@ impl Sender {
             meta.last_log_id.iter(),
             meta.last_membership.log_id().as_ref(),
         )?;
-        check_servers(meta.last_membership.membership())
+        validate_servers(meta.last_membership.membership())
     }
 
     fn leads(&self, vote: &VoteOf<Types>) -> io::Result<()> {
@@ -211,7 +211,7 @@ pub(super) fn within(what: &str, number: u64, newest: u64, ahead: u64) -> io::Re
     Ok(())
 }
 
-fn check_servers(servers: &Membership<ServerId, Peer>) -> io::Result<()> {
+fn validate_servers(servers: &Membership<ServerId, Peer>) -> io::Result<()> {
     if servers.nodes().count() > SERVERS_MAX {
         return Err(invalid("more servers than a cluster may have"));
     }

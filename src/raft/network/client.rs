@@ -1,4 +1,4 @@
-//! What the consensus library asks of another server.
+//! What openraft asks of another server.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -38,7 +38,7 @@ const PAUSES_MILLISECONDS: [u64; 3] = [50, 100, 200];
 const PAUSE_MAX: Duration = Duration::from_millis(300);
 
 type Failure = RPCError<Types>;
-type Appended = Result<StreamAppendResult<Types>, Failure>;
+type AppendOutcome = Result<StreamAppendResult<Types>, Failure>;
 
 /// One server, as the library sees it.
 pub(in crate::raft) struct Client {
@@ -102,7 +102,7 @@ impl RaftNetworkV2<Types> for Client {
         &'s mut self,
         input: S,
         _: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Appended>, Failure>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendOutcome>, Failure>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
@@ -116,7 +116,7 @@ impl RaftNetworkV2<Types> for Client {
                 octets: 0,
                 over: false,
             };
-            let appended: BoxStream<'s, Appended> = Box::pin(stream::unfold(pipe, Pipe::next));
+            let appended: BoxStream<'s, AppendOutcome> = Box::pin(stream::unfold(pipe, Pipe::next));
             Ok(appended)
         })
     }
@@ -194,12 +194,12 @@ struct Pipe<S> {
     link: Option<Arc<Link>>,
     /// Parts of a long request that are still to be sent.
     parts: VecDeque<AppendEntriesRequest<Types>>,
-    in_flight: VecDeque<Sent>,
+    in_flight: VecDeque<SentAppend>,
     octets: usize,
     over: bool,
 }
 
-struct Sent {
+struct SentAppend {
     previous: Option<LogIdOf<Types>>,
     last: Option<LogIdOf<Types>>,
     octets: usize,
@@ -210,7 +210,7 @@ impl<S> Pipe<S>
 where
     S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin,
 {
-    async fn next(mut self) -> Option<(Appended, Self)> {
+    async fn next(mut self) -> Option<(AppendOutcome, Self)> {
         if self.over {
             return None;
         }
@@ -219,7 +219,7 @@ where
     }
 
     /// Sends while there is room, until the oldest has its answer.
-    async fn advance(&mut self) -> Option<Appended> {
+    async fn advance(&mut self) -> Option<AppendOutcome> {
         loop {
             while self.has_room()
                 && let Some(part) = self.parts.pop_front()
@@ -261,7 +261,7 @@ where
         let sent = link.send(&Request::Append(request)).await;
         let (octets, answer) = sent.map_err(broken)?;
         self.octets += octets;
-        self.in_flight.push_back(Sent {
+        self.in_flight.push_back(SentAppend {
             previous,
             last,
             octets,
@@ -271,7 +271,7 @@ where
     }
 
     /// What the answer to the oldest means. Nothing follows one that is no full success.
-    fn conclude(&mut self, answer: Result<Response, Failure>) -> Appended {
+    fn conclude(&mut self, answer: Result<Response, Failure>) -> AppendOutcome {
         self.over = true;
         let Some(sent) = self.in_flight.pop_front() else {
             return Err(network("an answer without a request"));
@@ -301,7 +301,7 @@ where
     }
 }
 
-async fn first(in_flight: &mut VecDeque<Sent>) -> Result<Response, Failure> {
+async fn first(in_flight: &mut VecDeque<SentAppend>) -> Result<Response, Failure> {
     match in_flight.front_mut() {
         Some(sent) => {
             let answer = timeout(ANSWER_TIMEOUT, sent.answer.wait()).await;

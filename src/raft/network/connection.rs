@@ -16,15 +16,15 @@ use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::check::{check, check_commands};
+use super::check::{check, validate_commands};
 use super::counts::Counts;
-use super::link::{Reading, Writing};
-use super::message::{self, Numbered, Purpose, Request, Response, invalid};
+use super::link::{LinkReader, LinkWriter};
+use super::message::{self, Envelope, Purpose, Request, Response, invalid};
 use super::receive::Receiver;
 use super::send::PARTS_IN_FLIGHT_MAX;
 use super::server::{Guest, Server};
 use crate::clock;
-use crate::raft::peer::{Answers, Failed};
+use crate::raft::peer::{Answers, NodeFailure};
 
 /// Requests under way on one connection.
 const IN_FLIGHT_MAX: usize = 512;
@@ -42,7 +42,7 @@ const FIRST_TIMEOUT: Duration = Duration::from_secs(10);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A request under way: its number, octets and answer.
-type UnderWay = Pin<Box<dyn Future<Output = (usize, Numbered<Response>)> + Send>>;
+type UnderWay = Pin<Box<dyn Future<Output = (usize, Envelope<Response>)> + Send>>;
 
 /// One connection of a server.
 pub(super) struct Connection {
@@ -57,8 +57,8 @@ pub(super) struct Connection {
     asked: bool,
     /// How long it may go on without asking.
     until: Instant,
-    snapshots: mpsc::Sender<Numbered<Request>>,
-    received: mpsc::Receiver<Numbered<Response>>,
+    snapshots: mpsc::Sender<Envelope<Request>>,
+    received: mpsc::Receiver<Envelope<Response>>,
     /// Answers that are to be written.
     out: Vec<u8>,
 }
@@ -97,8 +97,8 @@ impl Connection {
     /// Others: it broke.
     pub(super) async fn serve(
         mut self,
-        mut reading: Reading,
-        mut writing: Writing,
+        mut reading: LinkReader,
+        mut writing: LinkWriter,
     ) -> io::Result<()> {
         let snapshots = self.guest.purpose == Purpose::Snapshot;
         loop {
@@ -110,7 +110,7 @@ impl Connection {
                     let Some(frame) = frame? else {
                         return Ok(());
                     };
-                    let Numbered { number, body } = message::read::<Numbered<Request>>(&frame)?;
+                    let Envelope { number, body } = message::read::<Envelope<Request>>(&frame)?;
                     self.counts.received(body.as_str(), frame.len());
                     self.begin(number, body, frame.len())?;
                 }
@@ -138,12 +138,12 @@ impl Connection {
 
     fn begin(&mut self, number: u64, request: Request, octets: usize) -> io::Result<()> {
         if let Request::Ping = request {
-            // However its messages trickle: one that only gives signs of life is idle.
+            // However its messages trickle: one that only gives heartbeats is idle.
             if clock::now() >= self.until && self.under_way.is_empty() && self.parts == 0 {
                 self.idle()?;
             }
             let body = Response::Pong;
-            return message::put(&mut self.out, &Numbered { number, body });
+            return message::put(&mut self.out, &Envelope { number, body });
         }
         (self.asked, self.until) = (true, clock::now() + IDLE_TIMEOUT);
         check(
@@ -154,12 +154,12 @@ impl Connection {
         )?;
         if let Err(text) = self.permit(&request)? {
             let body = Response::Failed(text);
-            return message::put(&mut self.out, &Numbered { number, body });
+            return message::put(&mut self.out, &Envelope { number, body });
         }
         if self.guest.purpose == Purpose::Snapshot {
             let body = request;
             self.parts += 1;
-            let queued = self.snapshots.try_send(Numbered { number, body });
+            let queued = self.snapshots.try_send(Envelope { number, body });
             return queued
                 .map_err(|_| invalid("more parts of a snapshot than may be on their way"));
         }
@@ -168,11 +168,11 @@ impl Connection {
             let mut body = answer(&*answers, request).await;
             if let Some(cluster) = joining.filter(|_| is_taken(&body))
                 && answers.is_initialized()
-                && let Err(Failed(text)) = answers.enter(cluster).await
+                && let Err(NodeFailure(text)) = answers.enter(cluster).await
             {
                 body = Response::Failed(text);
             }
-            (octets, Numbered { number, body })
+            (octets, Envelope { number, body })
         });
         self.octets += octets;
         // Handed on now: those under way are not looked at in their order.
@@ -189,7 +189,7 @@ impl Connection {
     /// `InvalidData`: whoever asks is out of place by now, or asks for what nobody could do.
     fn permit(&mut self, request: &Request) -> io::Result<Result<(), String>> {
         if let Request::Propose(commands) = request {
-            return check_commands(commands);
+            return validate_commands(commands);
         }
         let Some(theirs) = self.guest.joining else {
             return Ok(Ok(()));
@@ -222,12 +222,12 @@ impl Connection {
         Err(io::Error::new(io::ErrorKind::TimedOut, text))
     }
 
-    fn finish(&mut self, (octets, response): (usize, Numbered<Response>)) -> io::Result<()> {
+    fn finish(&mut self, (octets, response): (usize, Envelope<Response>)) -> io::Result<()> {
         self.octets = self.octets.saturating_sub(octets);
         message::put(&mut self.out, &response)
     }
 
-    async fn write(&mut self, writing: &mut Writing) -> io::Result<()> {
+    async fn write(&mut self, writing: &mut LinkWriter) -> io::Result<()> {
         if self.out.is_empty() {
             return Ok(());
         }
@@ -248,7 +248,7 @@ fn is_taken(response: &Response) -> bool {
 }
 
 async fn answer(answers: &dyn Answers, request: Request) -> Response {
-    let failed = |Failed(text)| Response::Failed(text);
+    let failed = |NodeFailure(text)| Response::Failed(text);
     match request {
         Request::Append(request) => {
             let answered = answers.append(request).await;

@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::{Instant, timeout_at};
 
 use crate::clock;
-use crate::rpc::{Held, Share, Shares};
+use crate::rpc::{Reservation, Share, Shares};
 
 /// Longest message, in octets: the greatest command and what goes around it.
 pub(super) const FRAME_OCTETS_MAX: usize = (8 << 20) + (64 << 10);
@@ -50,7 +50,7 @@ pub(super) struct FrameReader<R> {
     began: Option<Instant>,
     /// Where memory for messages is taken from; `None` for those who may have what they need.
     share: Option<Share>,
-    held: Option<Held>,
+    held: Option<Reservation>,
 }
 
 impl<R: AsyncRead + Unpin> FrameReader<R> {
@@ -130,7 +130,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         let Some(share) = &self.share else {
             return Ok(());
         };
-        let held = self.held.as_ref().map_or(0, Held::units);
+        let held = self.held.as_ref().map_or(0, Reservation::units);
         let more = (self.kept.len() / CHUNK).saturating_sub(held);
         if more == 0 {
             return Ok(());

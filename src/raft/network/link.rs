@@ -19,7 +19,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::check::{TERMS_AHEAD_MAX, within};
 use super::counts::{Counts, Open};
 use super::frame::FrameReader;
-use super::message::{self, Numbered, Purpose, Request, Response};
+use super::message::{self, Envelope, Purpose, Request, Response};
 use crate::clock;
 use crate::rpc::Octets;
 use crate::task::Tasks;
@@ -37,8 +37,8 @@ const TICK: Duration = Duration::from_millis(250);
 /// Number of requests whose answer nobody waits for.
 const NOBODY: u64 = 0;
 
-pub(super) type Reading = FrameReader<ReadHalf<Box<dyn Octets>>>;
-pub(super) type Writing = WriteHalf<Box<dyn Octets>>;
+pub(super) type LinkReader = FrameReader<ReadHalf<Box<dyn Octets>>>;
+pub(super) type LinkWriter = WriteHalf<Box<dyn Octets>>;
 
 /// Why a request has no answer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -63,14 +63,14 @@ pub(super) struct Link {
 
 #[derive(Debug)]
 struct Shared {
-    waiting: Mutex<Option<HashMap<u64, Waiting>>>,
+    waiting: Mutex<Option<HashMap<u64, PendingCalls>>>,
     number: AtomicU64,
     places: Arc<Semaphore>,
     closed: CancellationToken,
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct PendingCalls {
     answer: oneshot::Sender<Response>,
     /// The term that this server was in.
     term: Option<u64>,
@@ -94,8 +94,8 @@ impl Answer {
 impl Link {
     /// Serves a connection that was welcomed.
     pub(super) fn start(
-        mut reading: Reading,
-        writing: Writing,
+        mut reading: LinkReader,
+        writing: LinkWriter,
         purpose: Purpose,
         counts: &Counts,
         tasks: &Tasks,
@@ -158,7 +158,7 @@ impl Link {
         let frame = encode(number, body)?;
         let room = self.outgoing.reserve().await.map_err(|_| gone())?;
         let (answer, answered) = oneshot::channel();
-        let waiting = Waiting {
+        let waiting = PendingCalls {
             answer,
             term: body.term(),
             _place: place,
@@ -182,7 +182,7 @@ impl Link {
     }
 }
 
-/// Silence of a server that owes an answer after which the connection is given up. Signs of life
+/// Silence of a server that owes an answer after which the connection is given up. Heartbeats
 /// must find their way quickly once the network is whole again, so they do not wait for the system
 /// to repeat what was lost.
 fn silence(purpose: Purpose) -> Duration {
@@ -194,7 +194,7 @@ fn silence(purpose: Purpose) -> Duration {
 
 fn encode(number: u64, body: &Request) -> Result<Vec<u8>, LinkError> {
     let mut frame = Vec::with_capacity(body.octets());
-    let put = message::put(&mut frame, &Numbered { number, body });
+    let put = message::put(&mut frame, &Envelope { number, body });
     put.map_err(|error| LinkError::NotSent(error.to_string()))?;
     Ok(frame)
 }
@@ -202,7 +202,7 @@ fn encode(number: u64, body: &Request) -> Result<Vec<u8>, LinkError> {
 impl Shared {
     async fn read(
         &self,
-        mut reading: Reading,
+        mut reading: LinkReader,
         pings: &mpsc::WeakSender<Vec<u8>>,
         silence: Duration,
     ) -> io::Result<()> {
@@ -239,7 +239,7 @@ impl Shared {
     /// # Errors
     /// `InvalidData`: the answer tells of a term that there cannot be. This server would take it on,
     /// and keep it.
-    fn answer(&self, message: Numbered<Response>) -> io::Result<()> {
+    fn answer(&self, message: Envelope<Response>) -> io::Result<()> {
         let mut waiting = self.lock();
         let waiting = waiting.as_mut().and_then(|it| it.remove(&message.number));
         let Some(waiting) = waiting else {
@@ -265,7 +265,7 @@ impl Shared {
     }
 
     /// A panic elsewhere does not make the table useless.
-    fn lock(&self) -> MutexGuard<'_, Option<HashMap<u64, Waiting>>> {
+    fn lock(&self) -> MutexGuard<'_, Option<HashMap<u64, PendingCalls>>> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -277,7 +277,7 @@ fn ping(outgoing: &mpsc::WeakSender<Vec<u8>>) {
     }
 }
 
-async fn write(mut writing: Writing, mut frames: mpsc::Receiver<Vec<u8>>) -> io::Result<()> {
+async fn write(mut writing: LinkWriter, mut frames: mpsc::Receiver<Vec<u8>>) -> io::Result<()> {
     while let Some(mut octets) = frames.recv().await {
         while octets.len() < WRITE_OCTETS
             && let Ok(more) = frames.try_recv()

@@ -33,7 +33,7 @@ pub(super) const VERSION: u16 = 1;
 pub(super) enum Purpose {
     /// Entries of the log, in their order.
     Log,
-    /// Signs of life, votes, and the transfer of the lead: short messages that wait for nothing.
+    /// Heartbeats, votes, and the transfer of the lead: short messages that wait for nothing.
     Signs,
     /// One snapshot after the other.
     Snapshot,
@@ -104,7 +104,7 @@ pub(super) enum Welcome {
 
 /// A request and its answer have the same number.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Numbered<T> {
+pub(super) struct Envelope<T> {
     pub(super) number: u64,
     pub(super) body: T,
 }
@@ -114,7 +114,7 @@ pub(super) struct Numbered<T> {
 pub(super) enum Request {
     /// Whether anybody is there: answered at once, whatever else is under way.
     Ping,
-    /// Entries, or a sign of life.
+    /// Entries, or a heartbeat.
     Append(#[serde(deserialize_with = "bounded::append")] AppendEntriesRequest<Types>),
     /// A vote; with `before`, whether it would be given.
     Vote {
@@ -209,7 +209,7 @@ pub(super) enum Response {
     /// The octets so far are kept.
     SnapshotPart,
     SnapshotEnd(SnapshotResponse<Types>),
-    Propose(Vec<Result<WireOutcome, Unproposed>>),
+    Propose(Vec<Result<WireOutcome, WireProposeError>>),
     ReadIndex(Result<u64, Stale>),
     /// The server cannot do it: it has stopped, or its storage failed.
     Failed(String),
@@ -298,14 +298,14 @@ impl From<WireOutcome> for Outcome {
 
 /// [`ProposeError`] of a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Unproposed {
+pub(super) enum WireProposeError {
     Busy { limit: u64 },
     Deadline { limit: Duration },
     NoLeader,
     TooLarge { octets: u64, limit: u64 },
 }
 
-impl From<ProposeError> for Unproposed {
+impl From<ProposeError> for WireProposeError {
     fn from(error: ProposeError) -> Self {
         match error {
             ProposeError::Busy { limit } => Self::Busy {
@@ -322,15 +322,15 @@ impl From<ProposeError> for Unproposed {
     }
 }
 
-impl From<Unproposed> for ProposeError {
-    fn from(error: Unproposed) -> Self {
+impl From<WireProposeError> for ProposeError {
+    fn from(error: WireProposeError) -> Self {
         match error {
-            Unproposed::Busy { limit } => Self::Busy {
+            WireProposeError::Busy { limit } => Self::Busy {
                 limit: usize::try_from(limit).unwrap_or(usize::MAX),
             },
-            Unproposed::Deadline { limit } => Self::Deadline { limit },
-            Unproposed::NoLeader => Self::NoLeader,
-            Unproposed::TooLarge { octets, limit } => Self::TooLarge {
+            WireProposeError::Deadline { limit } => Self::Deadline { limit },
+            WireProposeError::NoLeader => Self::NoLeader,
+            WireProposeError::TooLarge { octets, limit } => Self::TooLarge {
                 octets: usize::try_from(octets).unwrap_or(usize::MAX),
                 limit: usize::try_from(limit).unwrap_or(usize::MAX),
             },

@@ -1,7 +1,7 @@
 //! What servers say to each other on 8300 (first octet 0x48).
 //!
 //! Owns the octets, the connections and their bounds; what a message means is the consensus
-//! library's, on one side, and the node's behind [`Answers`], on the other. Entries, signs of life
+//! library's, on one side, and the node's behind [`Answers`], on the other. Entries, heartbeats
 //! with votes, snapshots, and what followers ask the leader have connections of their own, so that
 //! none waits behind another. The first message each way says who speaks to whom, in which cluster.
 //!
@@ -96,7 +96,7 @@ impl Network {
         Ask::new(&self.dialler)
     }
 
-    /// The connection for signs of life and votes, which outlives elections.
+    /// The connection for heartbeats and votes, which outlives elections.
     fn signs(&mut self, id: ServerId, peer: &Peer) -> Arc<Target> {
         if self.signs.len() >= KEPT_MAX {
             self.signs.retain(|_, target| Arc::strong_count(target) > 1);

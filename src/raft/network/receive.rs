@@ -11,9 +11,9 @@ use openraft::alias::{SnapshotMetaOf, VoteOf};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::message::{Numbered, Octets, Request, Response};
+use super::message::{Envelope, Octets, Request, Response};
 use crate::raft::peer::Answers;
-use crate::raft::snapshots::{Image, Incoming};
+use crate::raft::snapshots::{Image, PartialSnapshot};
 use crate::raft::types::{ServerId, Types};
 
 /// Longest wait for the next part of a snapshot that has begun: it keeps others from being received.
@@ -31,11 +31,11 @@ impl Receiver {
     /// Receives until nothing is to come, or nobody wants to know.
     pub(super) async fn receive(
         self,
-        mut requests: mpsc::Receiver<Numbered<Request>>,
-        responses: mpsc::Sender<Numbered<Response>>,
+        mut requests: mpsc::Receiver<Envelope<Request>>,
+        responses: mpsc::Sender<Envelope<Response>>,
     ) {
         let mut partial = None;
-        while let Some(Numbered { number, body }) = self.next(&mut requests, &mut partial).await {
+        while let Some(Envelope { number, body }) = self.next(&mut requests, &mut partial).await {
             let received = match body {
                 Request::SnapshotBegin => self.begin(&mut partial),
                 Request::SnapshotPart(octets) => add(&mut partial, octets).await,
@@ -56,7 +56,7 @@ impl Receiver {
                 }
                 Response::Failed(text)
             });
-            if responses.send(Numbered { number, body }).await.is_err() {
+            if responses.send(Envelope { number, body }).await.is_err() {
                 return;
             }
         }
@@ -65,9 +65,9 @@ impl Receiver {
     /// What comes next; what has begun goes if that takes too long.
     async fn next(
         &self,
-        requests: &mut mpsc::Receiver<Numbered<Request>>,
+        requests: &mut mpsc::Receiver<Envelope<Request>>,
         partial: &mut Option<Partial>,
-    ) -> Option<Numbered<Request>> {
+    ) -> Option<Envelope<Request>> {
         if partial.is_some() {
             if let Ok(next) = timeout(PART_TIMEOUT, requests.recv()).await {
                 return next;
@@ -118,7 +118,7 @@ impl Receiver {
 
 /// A snapshot of which more is to come.
 struct Partial {
-    incoming: Incoming,
+    incoming: PartialSnapshot,
     octets: u64,
     checksum: u32,
 }

@@ -19,14 +19,14 @@ use tokio::time::{Instant, timeout};
 use super::connection::Connection;
 use super::counts::{Counts, Refusal};
 use super::frame::{FRAME_OCTETS_MAX, FrameReader, HELLO_OCTETS_MAX, strangers_room};
-use super::link::{Reading, Writing};
+use super::link::{LinkReader, LinkWriter};
 use super::message::{self, First, Hello, Purpose, VERSION, Welcome};
 use crate::clients::{Clients, Place};
 use crate::clock;
 use crate::raft::peer::Answers;
 use crate::raft::proposer::COMMAND_OCTETS_MAX;
 use crate::raft::types::ServerId;
-use crate::rpc::{ConnectionHandler, Octets, Pending, Shares};
+use crate::rpc::{BoxFuture, ConnectionHandler, Octets, Shares};
 use crate::task::Tasks;
 
 /// Longest wait for the first message, and until the answer to it is written.
@@ -60,7 +60,7 @@ pub(super) struct Server {
     guests: Arc<Clients>,
     members: Arc<Clients>,
     room: Shares,
-    courted: Arc<Courted>,
+    courted: Arc<VotedCluster>,
     told: Mutex<HashSet<IpAddr>>,
 }
 
@@ -71,7 +71,7 @@ pub(super) struct Guest {
     pub(super) address: IpAddr,
     /// The cluster that this server would enter with what it is sent.
     pub(super) joining: Option<u128>,
-    pub(super) courted: Arc<Courted>,
+    pub(super) courted: Arc<VotedCluster>,
     /// Whether other servers of this one's cluster are at that address.
     is_member: bool,
     _place: Place,
@@ -81,9 +81,9 @@ pub(super) struct Guest {
 /// in between it must not help to found two. In memory, and for a while only: a vote that a stranger
 /// has asked for shall not keep it from its own cluster.
 #[derive(Debug, Default)]
-pub(super) struct Courted(Mutex<Option<(u128, Instant)>>);
+pub(super) struct VotedCluster(Mutex<Option<(u128, Instant)>>);
 
-impl Courted {
+impl VotedCluster {
     /// Whether it may vote in that cluster now; it is bound to it then.
     pub(super) fn court(&self, cluster: u128) -> bool {
         let mut bound = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -103,7 +103,7 @@ impl Courted {
 }
 
 /// Why a connection is closed, with what both sides are told.
-struct Refused(Refusal, String);
+struct Rejection(Refusal, String);
 
 impl Server {
     pub(super) fn new(
@@ -127,25 +127,25 @@ impl Server {
         }
     }
 
-    async fn run(&self, connection: Box<dyn Octets>, peer: SocketAddr) -> Result<(), Refused> {
+    async fn run(&self, connection: Box<dyn Octets>, peer: SocketAddr) -> Result<(), Rejection> {
         let stranger = self.strangers.enter(peer.ip());
-        let full = |_| Refused(Refusal::Crowded, "too many connections".to_owned());
+        let full = |_| Rejection(Refusal::Crowded, "too many connections".to_owned());
         let stranger = stranger.map_err(full)?;
         let (reading, mut writing) = tokio::io::split(connection);
         let mut reading = FrameReader::new(reading, HELLO_OCTETS_MAX);
         let hello = read_hello(&mut reading).await?;
         let admitted = match hello {
             First::Known(hello) => self.admit(&hello, peer.ip()),
-            First::Other(version) => Err(Refused(
+            First::Other(version) => Err(Rejection(
                 Refusal::Version,
                 format!("version {version} of the Raft messages; this server speaks {VERSION}"),
             )),
         };
         let guest = match admitted {
             Ok(admitted) => admitted,
-            Err(Refused(refusal, text)) => {
+            Err(Rejection(refusal, text)) => {
                 welcome(&mut writing, &Welcome::Refused(text.clone())).await?;
-                return Err(Refused(refusal, text));
+                return Err(Rejection(refusal, text));
             }
         };
         let accepted = self.accept(guest.purpose).map_err(gone)?;
@@ -182,7 +182,13 @@ impl Server {
         })
     }
 
-    async fn entertain(&self, guest: Guest, reading: Reading, writing: Writing, peer: SocketAddr) {
+    async fn entertain(
+        &self,
+        guest: Guest,
+        reading: LinkReader,
+        writing: LinkWriter,
+        peer: SocketAddr,
+    ) {
         let _open = self.counts.open(guest.purpose);
         let served = Connection::new(self, guest).serve(reading, writing).await;
         if let Err(error) = served {
@@ -200,15 +206,15 @@ impl Server {
     }
 
     /// Whether who connects belongs here; its place then.
-    fn admit(&self, hello: &Hello, address: IpAddr) -> Result<Guest, Refused> {
+    fn admit(&self, hello: &Hello, address: IpAddr) -> Result<Guest, Rejection> {
         let Hello { from, purpose, .. } = *hello;
         if let Some(to) = hello.to.filter(|to| *to != self.id) {
             let text = format!("this is server {}, not {to}", self.id);
-            return Err(Refused(Refusal::Target, text));
+            return Err(Rejection(Refusal::Target, text));
         }
         if from == self.id {
             let text = format!("{from} is this server, and no other one");
-            return Err(Refused(Refusal::Target, text));
+            return Err(Rejection(Refusal::Target, text));
         }
         let is_member = self.answers.is_member(address);
         let places = if is_member {
@@ -218,7 +224,7 @@ impl Server {
         };
         let full = |_| {
             let text = format!("too many connections of {address}");
-            Refused(Refusal::Crowded, text)
+            Rejection(Refusal::Crowded, text)
         };
         let place = places.enter(address).map_err(full)?;
         Ok(Guest {
@@ -235,18 +241,18 @@ impl Server {
     /// The cluster that this server has to enter before it is in one with who connects. A founder
     /// has an id for its cluster before it asks for a vote, so nobody without one has anything to
     /// say here but to ask whether there is a cluster.
-    fn joining(&self, hello: &Hello) -> Result<Option<u128>, Refused> {
+    fn joining(&self, hello: &Hello) -> Result<Option<u128>, Rejection> {
         let (from, purpose) = (hello.from, hello.purpose);
         match (hello.cluster, self.answers.cluster()) {
             _ if purpose.ends_with_welcome() => Ok(None),
             (Some(theirs), Some(ours)) if theirs != ours => {
                 let text = format!("this server is in another cluster than {theirs:032x}");
-                Err(Refused(Refusal::Cluster, text))
+                Err(Rejection(Refusal::Cluster, text))
             }
             (Some(theirs), None) => Ok(Some(theirs)),
             (None, _) => {
                 let text = format!("{from} is in no cluster yet");
-                Err(Refused(Refusal::Cluster, text))
+                Err(Rejection(Refusal::Cluster, text))
             }
             (Some(_), Some(_)) => Ok(None),
         }
@@ -267,9 +273,9 @@ impl Server {
 }
 
 impl ConnectionHandler for Server {
-    fn serve(&self, connection: Box<dyn Octets>, peer: SocketAddr) -> Pending<'_, ()> {
+    fn serve(&self, connection: Box<dyn Octets>, peer: SocketAddr) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            if let Err(Refused(refusal, text)) = self.run(connection, peer).await {
+            if let Err(Rejection(refusal, text)) = self.run(connection, peer).await {
                 self.counts.refused(refusal);
                 self.tell(peer, &text);
             }
@@ -288,24 +294,24 @@ fn message_octets_max(purpose: Purpose) -> usize {
     }
 }
 
-async fn read_hello(reading: &mut Reading) -> Result<First<Hello>, Refused> {
+async fn read_hello(reading: &mut LinkReader) -> Result<First<Hello>, Rejection> {
     let frame = match timeout(HELLO_TIMEOUT, reading.next()).await {
         Ok(Ok(Some(frame))) => frame,
         Ok(Ok(None)) => return Err(gone("it went away before it said who it is")),
         Ok(Err(error)) if error.kind() == ErrorKind::InvalidData => {
-            return Err(Refused(Refusal::Garbage, error.to_string()));
+            return Err(Rejection(Refusal::Garbage, error.to_string()));
         }
         Ok(Err(error)) => return Err(gone(error)),
         Err(_) => {
             let text = format!("it did not say who it is within {HELLO_TIMEOUT:?}");
-            return Err(Refused(Refusal::Silent, text));
+            return Err(Rejection(Refusal::Silent, text));
         }
     };
     let first = message::read_first(&frame);
-    first.map_err(|error| Refused(Refusal::Garbage, error.to_string()))
+    first.map_err(|error| Rejection(Refusal::Garbage, error.to_string()))
 }
 
-async fn welcome(writing: &mut Writing, welcome: &Welcome) -> Result<(), Refused> {
+async fn welcome(writing: &mut LinkWriter, welcome: &Welcome) -> Result<(), Rejection> {
     let octets = message::put_first(VERSION, welcome).map_err(gone)?;
     let written = async {
         writing.write_all(&octets).await?;
@@ -317,6 +323,6 @@ async fn welcome(writing: &mut Writing, welcome: &Welcome) -> Result<(), Refused
     }
 }
 
-fn gone(why: impl std::fmt::Display) -> Refused {
-    Refused(Refusal::Gone, why.to_string())
+fn gone(why: impl std::fmt::Display) -> Rejection {
+    Rejection(Refusal::Gone, why.to_string())
 }

@@ -16,10 +16,10 @@ use tokio::time::timeout;
 use super::counts::Counts;
 use super::frame::{FrameReader, HELLO_OCTETS_MAX};
 use super::identity::Challenge;
-use super::link::{Link, Reading, Writing};
+use super::link::{Link, LinkReader, LinkWriter};
 use super::message::{self, First, Hello, Purpose, VERSION, Welcome};
 use crate::raft::Peers;
-use crate::raft::types::{Identity, ServerId, Standing};
+use crate::raft::types::{ClusterRelation, Identity, ServerId};
 use crate::rpc::{dial, octet};
 use crate::task::Tasks;
 use crate::tls::Tls;
@@ -47,17 +47,17 @@ pub(super) struct Dialler {
 }
 
 /// A connection on which both sides have said who they are.
-struct Greeted {
-    reading: Reading,
-    writing: Writing,
+struct GreetedConnection {
+    reading: LinkReader,
+    writing: LinkWriter,
     hello: Hello,
     welcome: First<Welcome>,
 }
 
 /// What a server has said of itself.
-pub(super) struct Met {
-    pub(super) reading: Reading,
-    pub(super) writing: Writing,
+pub(super) struct PeerGreeting {
+    pub(super) reading: LinkReader,
+    pub(super) writing: LinkWriter,
     pub(super) initialized: bool,
 }
 
@@ -71,7 +71,7 @@ impl Dialler {
         address: SocketAddr,
         to: Option<ServerId>,
         purpose: Purpose,
-    ) -> Result<Met, DialError> {
+    ) -> Result<PeerGreeting, DialError> {
         let met = self.try_meet(address, to, purpose).await;
         met.inspect_err(|_| {
             self.counts.dials_failed.inc();
@@ -83,11 +83,11 @@ impl Dialler {
         address: SocketAddr,
         to: Option<ServerId>,
         purpose: Purpose,
-    ) -> Result<Met, DialError> {
+    ) -> Result<PeerGreeting, DialError> {
         let greeted = self.greet(address, to, purpose).await?;
         let initialized = accepted(&greeted.welcome, &greeted.hello)
             .map_err(|text| DialError(format!("{address}: {text}")))?;
-        Ok(Met {
+        Ok(PeerGreeting {
             reading: greeted.reading,
             writing: greeted.writing,
             initialized,
@@ -124,9 +124,9 @@ impl Dialler {
             .is_some_and(|(ours, proof)| challenge.confirms(proof, ours, id, &introduction));
         Ok(Identity {
             standing: match (proven, proof, initialized) {
-                (true, ..) => Standing::Proven,
-                (false, None, false) => Standing::Free,
-                _ => Standing::Foreign,
+                (true, ..) => ClusterRelation::Proven,
+                (false, None, false) => ClusterRelation::Free,
+                _ => ClusterRelation::Foreign,
             },
             leaving: introduction.leaving,
             peer: introduction.peer,
@@ -138,7 +138,7 @@ impl Dialler {
         address: SocketAddr,
         to: Option<ServerId>,
         purpose: Purpose,
-    ) -> Result<Greeted, DialError> {
+    ) -> Result<GreetedConnection, DialError> {
         let failed = |text: &dyn std::fmt::Display| DialError(format!("{address}: {text}"));
         let dialled = dial(address, octet::RAFT, self.tls.as_ref());
         let dialled = timeout(DIAL_TIMEOUT, dialled).await;
@@ -169,7 +169,7 @@ impl Dialler {
         let welcome = first
             .map_err(|_| failed(&format_args!("no answer within {WELCOME_TIMEOUT:?}")))?
             .map_err(|error| failed(&error))?;
-        Ok(Greeted {
+        Ok(GreetedConnection {
             reading,
             writing,
             hello,
@@ -202,12 +202,12 @@ fn accepted(first: &First<Welcome>, hello: &Hello) -> Result<bool, String> {
     }
 }
 
-type Dialled = Result<Arc<Link>, DialError>;
+type DialState = Result<Arc<Link>, DialError>;
 
 #[derive(Debug)]
 enum Slot {
     Idle,
-    Dialling(watch::Receiver<Option<Dialled>>),
+    Dialling(watch::Receiver<Option<DialState>>),
     Open(Arc<Link>),
 }
 
@@ -251,7 +251,7 @@ impl Target {
     ///
     /// # Errors
     /// [`DialError`].
-    pub(super) async fn link(self: &Arc<Self>) -> Dialled {
+    pub(super) async fn link(self: &Arc<Self>) -> DialState {
         let mut dialling = {
             let mut slot = lock(&self.slot);
             match &*slot {
@@ -282,7 +282,7 @@ impl Target {
         }
     }
 
-    async fn dial(&self, done: &watch::Sender<Option<Dialled>>) {
+    async fn dial(&self, done: &watch::Sender<Option<DialState>>) {
         let dialler = &self.dialler;
         let met = self.meet().await;
         let made = met.map(|met| {
@@ -302,7 +302,7 @@ impl Target {
     /// Looks for the server where the log has it, and at the same time where gossip has it.
     /// **Invariant**: gossip's word is a hint. Who answers there must prove that it is the server
     /// before it is told of the cluster.
-    async fn meet(&self) -> Result<Met, DialError> {
+    async fn meet(&self) -> Result<PeerGreeting, DialError> {
         let dialler = &self.dialler;
         let known = *lock(&self.known);
         let meet = |address| dialler.meet(address, Some(self.id), self.purpose);
@@ -312,7 +312,8 @@ impl Target {
         };
         let proven = async {
             let identity = dialler.identify(self.id, told).await.ok()?;
-            let is_there = identity.standing == Standing::Proven && identity.peer.address == told;
+            let is_there =
+                identity.standing == ClusterRelation::Proven && identity.peer.address == told;
             is_there.then_some(told)
         };
         match select(pin!(meet(known)), pin!(proven)).await {

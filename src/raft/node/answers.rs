@@ -13,30 +13,30 @@ use std::net::IpAddr;
 use std::sync::atomic::Ordering::Relaxed;
 
 use crate::clock;
-use crate::raft::peer::{Answers, Failed, Introduction, Newest};
+use crate::raft::peer::{Answers, Introduction, Newest, NodeFailure};
 use crate::raft::proposer;
-use crate::raft::snapshots::{Image, Incoming, Kept};
+use crate::raft::snapshots::{Image, Kept, PartialSnapshot};
 use crate::raft::types::{ServerId, Types};
 use crate::raft::{FreshError, ProposeError};
-use crate::rpc::Pending;
+use crate::rpc::BoxFuture;
 use crate::store::Outcome;
 use crate::types::{Consistency, Index};
 
-use super::{Fate, Node};
+use super::{Node, SubmitError};
 
-fn failed(error: impl std::fmt::Display) -> Failed {
-    Failed(error.to_string())
+fn failed(error: impl std::fmt::Display) -> NodeFailure {
+    NodeFailure(error.to_string())
 }
 
 impl Answers for Node {
     fn append(
         &self,
         request: AppendEntriesRequest<Types>,
-    ) -> Pending<'_, Result<AppendEntriesResponse<Types>, Failed>> {
+    ) -> BoxFuture<'_, Result<AppendEntriesResponse<Types>, NodeFailure>> {
         Box::pin(async move {
             self.check_room()?;
-            self.check_entries(&request)?;
-            let (vote, decided) = (request.vote, request.leader_commit);
+            self.validate_entries(&request)?;
+            let (vote, committed) = (request.vote, request.leader_commit);
             let answer = self.core.library.append_entries(request).await;
             let answer = answer.map_err(failed)?;
             // Whoever is outdated is no leader.
@@ -44,7 +44,7 @@ impl Answers for Node {
                 self.heard.stamp();
                 let metrics = self.core.library.metrics();
                 let here = metrics.borrow_watched().local_committed;
-                if self.core.recall.hear(&vote, decided, here) {
+                if self.core.recall.hear(&vote, committed, here) {
                     self.core.library.runtime_config().elect(true);
                 }
             }
@@ -56,21 +56,21 @@ impl Answers for Node {
         &self,
         request: VoteRequest<Types>,
         before: bool,
-    ) -> Pending<'_, Result<VoteResponse<Types>, Failed>> {
+    ) -> BoxFuture<'_, Result<VoteResponse<Types>, NodeFailure>> {
         Box::pin(async move {
             if self.votes_from.is_some_and(|from| clock::now() < from) {
-                return Err(Failed("this server has started just now".to_owned()));
+                return Err(NodeFailure("this server has started just now".to_owned()));
             }
             self.check_room()?;
             if !self.core.recall.may_vote(&request) {
-                return Err(Failed(
-                    "this server has yet to get what is decided".to_owned(),
+                return Err(NodeFailure(
+                    "this server has yet to get what is committed".to_owned(),
                 ));
             }
             let library = &self.core.library;
             // It would get the votes of those who hear a leader.
             if request.leadership_transfer && !self.is_voter(request.vote.leader_id.node_id) {
-                return Err(Failed(
+                return Err(NodeFailure(
                     "no voter, to which nobody hands the lead".to_owned(),
                 ));
             }
@@ -85,7 +85,7 @@ impl Answers for Node {
         })
     }
 
-    fn incoming(&self, from: ServerId) -> Result<Incoming, Failed> {
+    fn incoming(&self, from: ServerId) -> Result<PartialSnapshot, NodeFailure> {
         let leads = self.log.leader() == Some(from);
         self.kept.incoming(leads).map_err(failed)
     }
@@ -95,9 +95,9 @@ impl Answers for Node {
         vote: VoteOf<Types>,
         meta: SnapshotMetaOf<Types>,
         image: Image,
-    ) -> Pending<'_, Result<SnapshotResponse<Types>, Failed>> {
+    ) -> BoxFuture<'_, Result<SnapshotResponse<Types>, NodeFailure>> {
         Box::pin(async move {
-            let checked = self.check_snapshot(&vote, &meta, &image).await;
+            let checked = self.validate_snapshot(&vote, &meta, &image).await;
             if let Err(failed) = checked {
                 Kept::discard(&image);
                 return Err(failed);
@@ -125,11 +125,11 @@ impl Answers for Node {
     fn transfer(
         &self,
         request: TransferLeaderRequest<Types>,
-    ) -> Pending<'_, Result<TransferLeaderResponse<Types>, Failed>> {
+    ) -> BoxFuture<'_, Result<TransferLeaderResponse<Types>, NodeFailure>> {
         Box::pin(async move {
             if !self.core.recall.is_whole() {
-                return Err(Failed(
-                    "this server has yet to get what is decided".to_owned(),
+                return Err(NodeFailure(
+                    "this server has yet to get what is committed".to_owned(),
                 ));
             }
             let answer = self.core.library.handle_transfer_leader(request).await;
@@ -137,15 +137,17 @@ impl Answers for Node {
         })
     }
 
-    fn propose(&self, commands: Vec<Bytes>) -> Pending<'_, Vec<Result<Outcome, ProposeError>>> {
+    fn propose(&self, commands: Vec<Bytes>) -> BoxFuture<'_, Vec<Result<Outcome, ProposeError>>> {
         Box::pin(async move {
             let limit = self.core.deadline;
             let error = |fate| match fate {
                 // Whoever asks waits for another leader.
-                Fate::NotLeading | Fate::Stopped | Fate::NoRoom => ProposeError::NoLeader,
-                Fate::Unknown => ProposeError::Deadline { limit },
+                SubmitError::NotLeading | SubmitError::Stopped | SubmitError::NoRoom => {
+                    ProposeError::NoLeader
+                }
+                SubmitError::Unknown => ProposeError::Deadline { limit },
             };
-            let size = commands.iter().try_for_each(proposer::check_size);
+            let size = commands.iter().try_for_each(proposer::validate_size);
             if let Err(too_large) = size {
                 return vec![Err(too_large); commands.len()];
             }
@@ -157,7 +159,7 @@ impl Answers for Node {
         })
     }
 
-    fn read_index(&self, consistency: Consistency) -> Pending<'_, Result<Index, FreshError>> {
+    fn read_index(&self, consistency: Consistency) -> BoxFuture<'_, Result<Index, FreshError>> {
         Box::pin(self.core.read_index(consistency))
     }
 
@@ -165,11 +167,11 @@ impl Answers for Node {
         self.log.cluster()
     }
 
-    fn enter(&self, cluster: u128) -> Pending<'_, Result<(), Failed>> {
+    fn enter(&self, cluster: u128) -> BoxFuture<'_, Result<(), NodeFailure>> {
         Box::pin(async move {
             match self.log.cluster() {
                 Some(ours) if ours == cluster => Ok(()),
-                Some(_) => Err(Failed("this server is in another cluster".to_owned())),
+                Some(_) => Err(NodeFailure("this server is in another cluster".to_owned())),
                 None => self.set_cluster(cluster).await.map_err(failed),
             }
         })
@@ -217,19 +219,19 @@ impl Node {
     /// While the disk is full nothing new is taken in. The library would keep each message, also one
     /// without entries, until what came before it lasts; and what it applies meanwhile would be on
     /// no disk here.
-    fn check_room(&self) -> Result<(), Failed> {
+    fn check_room(&self) -> Result<(), NodeFailure> {
         if self.core.is_full() {
-            return Err(Failed("the disk of this server is full".to_owned()));
+            return Err(NodeFailure("the disk of this server is full".to_owned()));
         }
         Ok(())
     }
 
-    /// The library takes entries that no leader can have for a reason to cut off what is decided.
-    fn check_entries(&self, request: &AppendEntriesRequest<Types>) -> Result<(), Failed> {
+    /// The library takes entries that no leader can have for a reason to cut off what is committed.
+    fn validate_entries(&self, request: &AppendEntriesRequest<Types>) -> Result<(), NodeFailure> {
         let metrics = self.core.library.metrics();
         let metrics = metrics.borrow_watched();
         // Whoever is outdated is told so, and not what is wrong with the entries.
-        let Some(decided) = metrics
+        let Some(committed) = metrics
             .local_committed
             .filter(|_| request.vote >= metrics.vote)
         else {
@@ -237,31 +239,33 @@ impl Node {
         };
         let first = request.prev_log_id.iter();
         let mut ids = first.chain(request.entries.iter().map(|entry| &entry.log_id));
-        if ids.all(|id| agrees(id, &decided)) {
+        if ids.all(|id| agrees(id, &committed)) {
             return Ok(());
         }
-        let text = "the entries contradict what is decided";
-        Err(Failed(text.to_owned()))
+        let text = "the entries contradict what is committed";
+        Err(NodeFailure(text.to_owned()))
     }
 
     /// The library takes a snapshot that no leader can have for a reason to stop for good, and one
     /// that cannot be read when it is installed as well.
-    async fn check_snapshot(
+    async fn validate_snapshot(
         &self,
         vote: &VoteOf<Types>,
         meta: &SnapshotMetaOf<Types>,
         image: &Image,
-    ) -> Result<(), Failed> {
+    ) -> Result<(), NodeFailure> {
         let Some(last) = meta.last_log_id else {
-            return Err(Failed("the snapshot is of nothing".to_owned()));
+            return Err(NodeFailure("the snapshot is of nothing".to_owned()));
         };
         if last.leader_id > vote.leader_id {
-            return Err(Failed("the snapshot is newer than its sender".to_owned()));
+            return Err(NodeFailure(
+                "the snapshot is newer than its sender".to_owned(),
+            ));
         }
-        let decided = self.core.library.metrics().borrow_watched().local_committed;
-        if decided.is_some_and(|decided| !agrees(&last, &decided)) {
-            let text = "the snapshot contradicts what is decided";
-            return Err(Failed(text.to_owned()));
+        let committed = self.core.library.metrics().borrow_watched().local_committed;
+        if committed.is_some_and(|committed| !agrees(&last, &committed)) {
+            let text = "the snapshot contradicts what is committed";
+            return Err(NodeFailure(text.to_owned()));
         }
         let (kept, meta, image) = (self.kept.clone(), meta.clone(), image.clone());
         let read = tokio::task::spawn_blocking(move || kept.check(&meta, &image));
@@ -271,10 +275,10 @@ impl Node {
 }
 
 /// Whether both positions may be in one log: leaders do not go back in it.
-fn agrees(id: &LogIdOf<Types>, decided: &LogIdOf<Types>) -> bool {
-    match id.index.cmp(&decided.index) {
-        Ordering::Less => id.leader_id <= decided.leader_id,
-        Ordering::Equal => id.leader_id == decided.leader_id,
-        Ordering::Greater => id.leader_id >= decided.leader_id,
+fn agrees(id: &LogIdOf<Types>, committed: &LogIdOf<Types>) -> bool {
+    match id.index.cmp(&committed.index) {
+        Ordering::Less => id.leader_id <= committed.leader_id,
+        Ordering::Equal => id.leader_id == committed.leader_id,
+        Ordering::Greater => id.leader_id >= committed.leader_id,
     }
 }

@@ -16,7 +16,7 @@ use crate::types::Index;
 
 use super::{Core, Node};
 
-/// Longest wait for a change to be decided.
+/// Longest wait for a change to be committed.
 const CHANGE: Duration = Duration::from_secs(10);
 /// Longest wait for another server to lead.
 const STEP_DOWN: Duration = Duration::from_secs(5);
@@ -168,7 +168,7 @@ impl Core {
         let changed = timeout(CHANGE, self.library.change_membership(members, retain)).await;
         match changed {
             Err(_) => Err(ChangeError::Failed(format!(
-                "not decided within {CHANGE:?}"
+                "not committed within {CHANGE:?}"
             ))),
             Ok(changed) => changed.map(drop).map_err(refused),
         }

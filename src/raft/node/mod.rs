@@ -1,4 +1,4 @@
-//! One server's part: the consensus library with its log, its state machine and its thread.
+//! One server's part: openraft with its log, its state machine and its thread.
 //!
 //! Owns the start and the end of all that; `observe` tells others what goes on, `answers` is what
 //! other servers get to hear, `reads` finds out how fresh a read must be, `change` says who the
@@ -36,7 +36,7 @@ use crate::types::Index;
 use super::Config;
 use super::log_store::{Condition, LogStore};
 use super::peer::Asks;
-use super::proposer::Porter;
+use super::proposer::ForwardInbox;
 use super::snapshots::Kept;
 use super::state_machine::StateMachine;
 use super::status::Status;
@@ -52,7 +52,7 @@ pub(super) type Library = openraft::Raft<Types, StateMachine>;
 
 /// Why a command that was given to a server has no outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum SubmitError {
     /// That server does not lead: nothing was done, and nothing will be.
     NotLeading,
     /// It may be applied or not.
@@ -83,7 +83,7 @@ pub(super) struct Core {
 /// One server.
 pub(super) struct Node {
     pub(super) core: Core,
-    porter: Porter,
+    porter: ForwardInbox,
     log: LogStore,
     /// Tells the network of the cluster that this server is in.
     cluster: watch::Sender<Option<u128>>,
@@ -91,7 +91,7 @@ pub(super) struct Node {
     peer: Peer,
     kept: Kept,
     reads: reads::Reads,
-    heard: Arc<Heard>,
+    heard: Arc<LastContact>,
     /// The thread of the library.
     runtime: tokio::runtime::Handle,
     /// Held by whoever changes who the servers are.
@@ -104,9 +104,9 @@ pub(super) struct Node {
 
 /// When this server last heard from a leader.
 #[derive(Debug, Default)]
-pub(super) struct Heard(Mutex<Option<Instant>>);
+pub(super) struct LastContact(Mutex<Option<Instant>>);
 
-impl Heard {
+impl LastContact {
     fn stamp(&self) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(clock::now());
     }
@@ -117,7 +117,7 @@ impl Heard {
 }
 
 /// Where a command or a read goes.
-pub(super) enum Way {
+pub(super) enum Destination {
     /// This server leads.
     Here,
     /// Another one does.
@@ -127,14 +127,16 @@ pub(super) enum Way {
 }
 
 impl Core {
-    pub(super) fn way(&self) -> Way {
+    pub(super) fn way(&self) -> Destination {
         let status = self.status.borrow();
         if status.leads() {
-            return Way::Here;
+            return Destination::Here;
         }
         match (status.leader, status.leader_address) {
-            (Some(leader), Some(address)) if leader != self.id => Way::There(leader, address),
-            _ => Way::Nowhere,
+            (Some(leader), Some(address)) if leader != self.id => {
+                Destination::There(leader, address)
+            }
+            _ => Destination::Nowhere,
         }
     }
 
@@ -145,23 +147,23 @@ impl Core {
 
     /// Appends commands to the log, if this server leads, and waits for their outcomes, at most
     /// `deadline`. One result each.
-    pub(super) async fn submit(&self, commands: Vec<Bytes>) -> Vec<Result<Outcome, Fate>> {
+    pub(super) async fn submit(&self, commands: Vec<Bytes>) -> Vec<Result<Outcome, SubmitError>> {
         let count = commands.len();
         if self.is_full() {
-            return vec![Err(Fate::NoRoom); count];
+            return vec![Err(SubmitError::NoRoom); count];
         }
         let mut results = Vec::with_capacity(count);
         let commands = commands.into_iter().map(Proposal);
         let collect = async {
             let Ok(mut written) = self.library.client_write_many(commands).await else {
-                results.resize(count, Err(Fate::Stopped));
+                results.resize(count, Err(SubmitError::Stopped));
                 return;
             };
             while let Some(result) = written.next().await {
                 results.push(match result {
                     Ok(Ok(written)) => outcome(written.response),
-                    Ok(Err(ClientWriteError::ForwardToLeader(_))) => Err(Fate::NotLeading),
-                    Ok(Err(_)) | Err(_) => Err(Fate::Unknown),
+                    Ok(Err(ClientWriteError::ForwardToLeader(_))) => Err(SubmitError::NotLeading),
+                    Ok(Err(_)) | Err(_) => Err(SubmitError::Unknown),
                 });
             }
         };
@@ -169,7 +171,7 @@ impl Core {
         if timeout(self.deadline, collect).await.is_err() {
             tracing::debug!("no majority has stored commands in {:?}", self.deadline);
         }
-        results.resize(count, Err(Fate::Unknown));
+        results.resize(count, Err(SubmitError::Unknown));
         results
     }
 
@@ -190,6 +192,6 @@ impl Core {
 }
 
 /// The outcome that the state machine has given for a command.
-fn outcome(reply: Reply) -> Result<Outcome, Fate> {
-    reply.0.ok_or(Fate::Unknown)
+fn outcome(reply: Reply) -> Result<Outcome, SubmitError> {
+    reply.0.ok_or(SubmitError::Unknown)
 }

@@ -15,15 +15,15 @@ use tracing::instrument::WithSubscriber as _;
 use crate::clock;
 use crate::metrics::Metrics;
 use crate::raft::log_store::Condition;
-use crate::raft::state_machine::Told;
+use crate::raft::state_machine::ApplyProgress;
 use crate::raft::status::{Role, Server, Status};
 use crate::raft::types::Types;
 use crate::types::Index;
 
-use super::{Core, Heard};
+use super::{Core, LastContact};
 
 /// Starts the tasks on the thread of the library, with which they end.
-pub(super) fn start(core: &Core, heard: Arc<Heard>, told: Told, metrics: &Metrics) {
+pub(super) fn start(core: &Core, heard: Arc<LastContact>, told: ApplyProgress, metrics: &Metrics) {
     show(&core.status, metrics);
     let log = core.log.clone();
     metrics.show(
@@ -60,7 +60,7 @@ async fn leave_lead(core: Core) {
 
 /// Asks for a snapshot when enough octets were applied, and for the log to be made shorter where it
 /// has too many behind one; the library counts the entries.
-async fn bound_log(core: Core, told: Told) {
+async fn bound_log(core: Core, told: ApplyProgress) {
     let library = &core.library;
     loop {
         told.grown.notified().await;
@@ -90,7 +90,7 @@ fn show(status: &watch::Sender<Arc<Status>>, metrics: &Metrics) {
         ),
         (
             "raft_commit_index",
-            "Position up to which the log is decided",
+            "Position up to which the log is committed",
             |status| status.committed.0,
         ),
         (
@@ -117,7 +117,7 @@ fn show(status: &watch::Sender<Arc<Status>>, metrics: &Metrics) {
 
 struct Observer {
     core: Core,
-    heard: Arc<Heard>,
+    heard: Arc<LastContact>,
     leader_changes: Counter,
 }
 

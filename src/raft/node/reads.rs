@@ -13,20 +13,20 @@ use tokio::time::timeout;
 use crate::raft::FreshError;
 use crate::types::{Consistency, Index};
 
-use super::{Core, Node, Way};
+use super::{Core, Destination, Node};
 use crate::clock;
 use crate::raft::status::Role;
 
 /// Reads that may wait for a round.
 const WAITING_MAX: usize = 8_192;
 
-type Waiting = oneshot::Sender<Result<Index, FreshError>>;
+type PendingRead = oneshot::Sender<Result<Index, FreshError>>;
 
 /// Whoever waits for a round, by what it is for.
 #[derive(Debug)]
 pub(super) struct Reads {
-    leased: mpsc::Sender<Waiting>,
-    confirmed: mpsc::Sender<Waiting>,
+    leased: mpsc::Sender<PendingRead>,
+    confirmed: mpsc::Sender<PendingRead>,
 }
 
 impl Reads {
@@ -45,7 +45,7 @@ impl Reads {
     }
 }
 
-async fn serve(core: Core, consistency: Consistency, mut queue: mpsc::Receiver<Waiting>) {
+async fn serve(core: Core, consistency: Consistency, mut queue: mpsc::Receiver<PendingRead>) {
     let mut waiting = Vec::new();
     while queue.recv_many(&mut waiting, WAITING_MAX).await > 0 {
         let index = core.round(consistency).await;
@@ -60,8 +60,8 @@ impl Core {
     /// Asks whoever leads, once.
     async fn round(&self, consistency: Consistency) -> Result<Index, FreshError> {
         match self.way() {
-            Way::Here => self.read_index(consistency).await,
-            Way::There(leader, address) => {
+            Destination::Here => self.read_index(consistency).await,
+            Destination::There(leader, address) => {
                 let asked = self.asks.read_index(leader, address, consistency);
                 let limit = self.timers.silence + Duration::from_secs(1);
                 match timeout(limit, asked).await {
@@ -73,7 +73,7 @@ impl Core {
                     Err(_) => Err(FreshError::NotReady),
                 }
             }
-            Way::Nowhere => Err(FreshError::NoLeader),
+            Destination::Nowhere => Err(FreshError::NoLeader),
         }
     }
 
@@ -128,7 +128,7 @@ impl Node {
             let error = match round {
                 Ok(Ok(index)) => return Ok(index),
                 Ok(Err(error)) => error,
-                Err(_) if matches!(self.core.way(), Way::Nowhere) => FreshError::NoLeader,
+                Err(_) if matches!(self.core.way(), Destination::Nowhere) => FreshError::NoLeader,
                 Err(_) => FreshError::NotReady,
             };
             let stopped = self.core.status.borrow().role == Role::Stopped;

@@ -3,7 +3,7 @@
 //! Who starts without a log is new, or its log was taken away: the repair of a damaged one. In the
 //! second case a majority may have counted on entries that are not here any more, so its vote could
 //! make somebody lead who lacks them too. It therefore votes again, and stands for election, only
-//! once it has everything that was decided when it first heard from a leader. Until then a file in
+//! once it has everything that was committed when it first heard from a leader. Until then a file in
 //! the log's directory says so, so that a restart does not make it forget that as well.
 //!
 //! A server that was cut off since the first entry of its cluster cannot be told from a founder: it
@@ -34,7 +34,7 @@ pub(super) struct Recall {
 enum State {
     /// Nothing is missing.
     Whole,
-    /// Something may be; what was decided when a leader was first heard, if one was.
+    /// Something may be; what was committed when a leader was first heard, if one was.
     Lacking(Option<LogIdOf<Types>>),
 }
 
@@ -89,20 +89,20 @@ impl Recall {
         }
     }
 
-    /// A leader has said what is decided, and this is what is known here to be so. Whether nothing
+    /// A leader has said what is committed, and this is what is known here to be so. Whether nothing
     /// is missing from now on, and was before.
     pub(super) fn hear(
         &self,
         vote: &VoteOf<Types>,
-        decided: Option<LogIdOf<Types>>,
+        committed: Option<LogIdOf<Types>>,
         here: Option<LogIdOf<Types>>,
     ) -> bool {
         let mut state = self.state();
         let State::Lacking(wanted) = &mut *state else {
             return false;
         };
-        // Who has just begun to lead does not know yet how much is decided.
-        let knows = decided.filter(|decided| decided.leader_id == vote.leader_id);
+        // Who has just begun to lead does not know yet how much is committed.
+        let knows = committed.filter(|committed| committed.leader_id == vote.leader_id);
         *wanted = wanted.or(knows);
         let whole = wanted.is_some() && here >= *wanted;
         if whole {
@@ -165,10 +165,10 @@ mod tests {
         recall.may_vote(&VoteRequest::new(vote, Some(last)))
     }
 
-    /// The leader of the second term says what is decided, and this is known here to be so.
-    fn hears(recall: &Recall, decided: LogIdOf<Types>, here: LogIdOf<Types>) -> bool {
+    /// The leader of the second term says what is committed, and this is known here to be so.
+    fn hears(recall: &Recall, committed: LogIdOf<Types>, here: LogIdOf<Types>) -> bool {
         let leads = VoteOf::<Types>::new_committed(2, LEADER);
-        recall.hear(&leads, Some(decided), Some(here))
+        recall.hear(&leads, Some(committed), Some(here))
     }
 
     /// Restarts a server, with a log by now.
@@ -177,16 +177,16 @@ mod tests {
     }
 
     #[test]
-    fn a_new_server_votes_for_a_founder_only_until_it_has_what_was_decided() {
+    fn a_new_server_votes_for_a_founder_only_until_it_has_what_was_committed() {
         let directory = Directory::new();
         let recall = Recall::open(Some(&directory.0), true).unwrap();
         assert!(votes_for(&recall, at(0, 0)));
         assert!(!votes_for(&recall, at(2, 5)));
-        // Who has just begun to lead does not know what is decided.
+        // Who has just begun to lead does not know what is committed.
         assert!(!hears(&recall, at(1, 5), at(1, 5)));
         assert!(!hears(&recall, at(2, 7), at(1, 5)));
         assert!(!votes_for(&recall, at(0, 0)), "there is a cluster");
-        // More is decided meanwhile, which is nothing that it could have forgotten.
+        // More is committed meanwhile, which is nothing that it could have forgotten.
         assert!(hears(&recall, at(2, 9), at(2, 7)));
         assert!(recall.is_whole() && votes_for(&recall, at(2, 5)));
         assert!(again(&directory).is_whole());

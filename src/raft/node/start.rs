@@ -14,14 +14,14 @@ use crate::metrics::Metrics;
 use crate::raft::peer::Asks;
 use crate::raft::proposer::{self, Proposer};
 use crate::raft::snapshots::Image;
-use crate::raft::state_machine::{StateMachine, Told, recover};
+use crate::raft::state_machine::{ApplyProgress, StateMachine, recover};
 use crate::raft::types::Types;
 use crate::raft::{StartError, Wires};
 use crate::store::Writer;
 use crate::task::Tasks;
 
 use super::storage::{Storage, log_error};
-use super::{Core, Heard, Library, Node, Timers, observe, reads, timers};
+use super::{Core, LastContact, Library, Node, Timers, observe, reads, timers};
 
 /// Longest time for the library to end.
 const END: Duration = Duration::from_secs(5);
@@ -30,7 +30,7 @@ const END: Duration = Duration::from_secs(5);
 const TELL: Duration = Duration::from_secs(10);
 
 /// What a start hands to those who use the server.
-type Started = (Arc<Node>, Proposer);
+type NodeHandles = (Arc<Node>, Proposer);
 
 /// All that a start needs.
 struct Parts<N> {
@@ -45,7 +45,7 @@ struct Parts<N> {
 }
 
 /// Starts the server on a thread of its own. Once this returns, what was kept is applied up to
-/// where it was known to be decided.
+/// where it was known to be committed.
 ///
 /// # Errors
 /// [`StartError`].
@@ -55,7 +55,7 @@ pub(in crate::raft) async fn start<N>(
     (network, asks, cluster): Wires<N>,
     metrics: &Metrics,
     tasks: &Tasks,
-) -> Result<Started, StartError>
+) -> Result<NodeHandles, StartError>
 where
     N: RaftNetworkFactory<Types>,
     N::Network: NetSnapshot<Types, SnapshotData = Image>,
@@ -88,7 +88,7 @@ where
 }
 
 /// The life of the thread.
-async fn run<N>(parts: Parts<N>, ready: oneshot::Sender<Result<Started, StartError>>)
+async fn run<N>(parts: Parts<N>, ready: oneshot::Sender<Result<NodeHandles, StartError>>)
 where
     N: RaftNetworkFactory<Types>,
     N::Network: NetSnapshot<Types, SnapshotData = Image>,
@@ -113,7 +113,7 @@ where
     log.end();
 }
 
-async fn open<N>(parts: Parts<N>) -> Result<Started, StartError>
+async fn open<N>(parts: Parts<N>) -> Result<NodeHandles, StartError>
 where
     N: RaftNetworkFactory<Types>,
     N::Network: NetSnapshot<Types, SnapshotData = Image>,
@@ -131,7 +131,7 @@ where
     let state = log.get_log_state().await.map_err(log_error)?;
     let recovered = recover(parts.writer, loaded, &mut log).await;
     let recovered = recovered.map_err(log_error)?;
-    let told = Told::new(&parts.metrics);
+    let told = ApplyProgress::new(&parts.metrics);
     let machine = StateMachine::start(recovered, kept.clone(), told.clone(), tasks);
     let machine = machine.map_err(StartError::Thread)?;
     let library_config = timers::config(config.multiplier, config.compaction).validate();
@@ -167,7 +167,7 @@ where
         log: log.condition(),
         recall,
     };
-    let heard = Arc::<Heard>::default();
+    let heard = Arc::<LastContact>::default();
     observe::start(&core, Arc::clone(&heard), told, &parts.metrics);
     let (proposer, porter) = proposer::start(&config.bounds, core.clone(), &parts.metrics);
     // Whoever was a part of a cluster may have promised a leader, just before it ended, to vote for

@@ -7,7 +7,7 @@ use openraft::storage::RaftLogStorage;
 use crate::clock;
 use crate::raft::StartError;
 use crate::raft::log_store::{Claim, LogStore, remedy};
-use crate::raft::snapshots::{Kept, Loaded};
+use crate::raft::snapshots::{Kept, LoadedSnapshot};
 use crate::raft::types::ServerId;
 use crate::task::Tasks;
 use crate::tls::Tls;
@@ -22,7 +22,7 @@ pub struct Storage {
     pub(super) log: LogStore,
     pub(super) recall: Recall,
     pub(super) kept: Kept,
-    pub(super) loaded: Option<Loaded>,
+    pub(super) loaded: Option<LoadedSnapshot>,
 }
 
 impl std::fmt::Debug for Storage {
@@ -72,7 +72,7 @@ impl Storage {
 async fn open_kept(
     config: &Config,
     tasks: &Tasks,
-) -> Result<(LogStore, Kept, Option<Loaded>), StartError> {
+) -> Result<(LogStore, Kept, Option<LoadedSnapshot>), StartError> {
     let start = clock::monotonic();
     let directory = config.directory.clone();
     let claim = directory.as_deref().map(Claim::take).transpose();

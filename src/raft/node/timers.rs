@@ -25,7 +25,7 @@ pub(in crate::raft) struct Timers {
     pub(in crate::raft) heartbeat: Duration,
     /// How long the leader may trust that it leads.
     pub(in crate::raft) lease: Duration,
-    /// Nobody who hears from a leader waits longer than this for the next sign of life.
+    /// Nobody who hears from a leader waits longer than this for the next heartbeat.
     pub(in crate::raft) silence: Duration,
 }
 

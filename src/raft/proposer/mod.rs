@@ -17,7 +17,7 @@ use crate::metrics::Metrics;
 use crate::store::{Command, Outcome, stored};
 use crate::types::RequestContext;
 
-use super::node::{Core, Fate};
+use super::node::{Core, SubmitError};
 use sender::Sender;
 
 /// Batches of other servers that may wait; further ones wait before that.
@@ -87,7 +87,7 @@ pub enum ProposeError {
 /// Queues commands. Clones share the queue.
 #[derive(Clone)]
 pub(super) struct Proposer {
-    queue: mpsc::Sender<Queued>,
+    queue: mpsc::Sender<QueuedCommand>,
     queue_length_max: usize,
     core: Core,
     counts: Counts,
@@ -102,7 +102,7 @@ struct Counts {
 
 /// A command on its way.
 #[derive(Debug)]
-struct Queued {
+struct QueuedCommand {
     command: Bytes,
     caller: Caller,
 }
@@ -110,7 +110,7 @@ struct Queued {
 /// Who waits for an outcome, and gets an answer whatever happens.
 #[derive(Debug)]
 struct Caller {
-    answer: Option<oneshot::Sender<Result<Outcome, Fate>>>,
+    answer: Option<oneshot::Sender<Result<Outcome, SubmitError>>>,
     /// Whether the command was given to somebody, so that it may have been carried out.
     sent: bool,
 }
@@ -120,7 +120,7 @@ impl Caller {
         self.answer.as_ref().is_none_or(oneshot::Sender::is_closed)
     }
 
-    fn answer(mut self, result: Result<Outcome, Fate>) {
+    fn answer(mut self, result: Result<Outcome, SubmitError>) {
         if let Some(answer) = self.answer.take() {
             // A caller that gave up does not listen any more.
             drop(answer.send(result));
@@ -131,9 +131,9 @@ impl Caller {
 impl Drop for Caller {
     fn drop(&mut self) {
         let fate = if self.sent {
-            Fate::Unknown
+            SubmitError::Unknown
         } else {
-            Fate::Stopped
+            SubmitError::Stopped
         };
         if let Some(answer) = self.answer.take() {
             drop(answer.send(Err(fate)));
@@ -145,29 +145,29 @@ impl Drop for Caller {
 #[derive(Debug)]
 struct Brought {
     commands: Vec<Bytes>,
-    answer: oneshot::Sender<Vec<Result<Outcome, Fate>>>,
+    answer: oneshot::Sender<Vec<Result<Outcome, SubmitError>>>,
 }
 
 /// Takes what other servers bring. Clones share the queue.
 #[derive(Clone)]
-pub(super) struct Porter(mpsc::Sender<Brought>);
+pub(super) struct ForwardInbox(mpsc::Sender<Brought>);
 
-impl Porter {
+impl ForwardInbox {
     /// Gives commands to the log, if this server leads, and waits for their outcomes. One result
     /// each.
-    pub(super) async fn bring(&self, commands: Vec<Bytes>) -> Vec<Result<Outcome, Fate>> {
+    pub(super) async fn bring(&self, commands: Vec<Bytes>) -> Vec<Result<Outcome, SubmitError>> {
         let count = commands.len();
         let (answer, outcomes) = oneshot::channel();
         if self.0.send(Brought { commands, answer }).await.is_err() {
-            return vec![Err(Fate::Stopped); count];
+            return vec![Err(SubmitError::Stopped); count];
         }
         let outcomes = outcomes.await;
-        outcomes.unwrap_or_else(|_| vec![Err(Fate::Unknown); count])
+        outcomes.unwrap_or_else(|_| vec![Err(SubmitError::Unknown); count])
     }
 }
 
 /// Starts the queue on the thread of the library, with which it ends.
-pub(super) fn start(bounds: &Bounds, core: Core, metrics: &Metrics) -> (Proposer, Porter) {
+pub(super) fn start(bounds: &Bounds, core: Core, metrics: &Metrics) -> (Proposer, ForwardInbox) {
     let (queue, queued) = mpsc::channel(bounds.queue_length_max);
     let (porter, brought) = mpsc::channel(BROUGHT_MAX);
     show_queue(&queue, metrics);
@@ -179,12 +179,12 @@ pub(super) fn start(bounds: &Bounds, core: Core, metrics: &Metrics) -> (Proposer
         core,
         counts: Counts::new(metrics),
     };
-    (proposer, Porter(porter))
+    (proposer, ForwardInbox(porter))
 }
 
 /// Shows how many commands wait. Does not keep the queue open.
 #[expect(clippy::cast_precision_loss, reason = "a figure to be shown")]
-fn show_queue(queue: &mpsc::Sender<Queued>, metrics: &Metrics) {
+fn show_queue(queue: &mpsc::Sender<QueuedCommand>, metrics: &Metrics) {
     let queue = queue.downgrade();
     metrics.show("raft_queue_length", "Commands that wait", move || {
         let queue = queue.upgrade();
@@ -220,21 +220,23 @@ impl Proposer {
         let start = clock::now();
         let hold_until = start + limit.min(self.core.hold);
         let command = stored::encode(&command);
-        check_size(&command)?;
+        validate_size(&command)?;
         loop {
             match self.try_once(command.clone(), start + limit).await? {
                 Ok(outcome) => return Ok(outcome),
-                Err(Fate::Unknown) => return Err(self.late(limit)),
-                Err(Fate::Stopped) => return Err(ProposeError::NoLeader),
-                Err(Fate::NotLeading) if self.core.is_full() => return Err(ProposeError::NoRoom),
-                Err(Fate::NotLeading) if clock::now() >= hold_until => {
+                Err(SubmitError::Unknown) => return Err(self.late(limit)),
+                Err(SubmitError::Stopped) => return Err(ProposeError::NoLeader),
+                Err(SubmitError::NotLeading) if self.core.is_full() => {
+                    return Err(ProposeError::NoRoom);
+                }
+                Err(SubmitError::NotLeading) if clock::now() >= hold_until => {
                     return Err(ProposeError::NoLeader);
                 }
-                Err(Fate::NoRoom) if clock::now() >= hold_until => {
+                Err(SubmitError::NoRoom) if clock::now() >= hold_until => {
                     return Err(ProposeError::NoRoom);
                 }
                 // Room may be made, or another server lead.
-                Err(Fate::NotLeading | Fate::NoRoom) => {
+                Err(SubmitError::NotLeading | SubmitError::NoRoom) => {
                     let wait = self.core.wait_for_leader();
                     drop(timeout_at(hold_until, wait).await);
                 }
@@ -247,13 +249,13 @@ impl Proposer {
         &self,
         command: Bytes,
         until: Instant,
-    ) -> Result<Result<Outcome, Fate>, ProposeError> {
+    ) -> Result<Result<Outcome, SubmitError>, ProposeError> {
         let (answer, outcome) = oneshot::channel();
         let caller = Caller {
             answer: Some(answer),
             sent: false,
         };
-        let queued = self.queue.try_send(Queued { command, caller });
+        let queued = self.queue.try_send(QueuedCommand { command, caller });
         queued.map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => {
                 self.counts.refused.inc();
@@ -264,8 +266,8 @@ impl Proposer {
             mpsc::error::TrySendError::Closed(_) => ProposeError::NoLeader,
         })?;
         let answered = timeout_at(until, outcome).await;
-        Ok(answered.map_or(Err(Fate::Unknown), |answer| {
-            answer.unwrap_or(Err(Fate::Unknown))
+        Ok(answered.map_or(Err(SubmitError::Unknown), |answer| {
+            answer.unwrap_or(Err(SubmitError::Unknown))
         }))
     }
 
@@ -277,7 +279,7 @@ impl Proposer {
 
 /// # Errors
 /// [`ProposeError::TooLarge`].
-pub(super) fn check_size(command: &Bytes) -> Result<(), ProposeError> {
+pub(super) fn validate_size(command: &Bytes) -> Result<(), ProposeError> {
     match command.len() {
         ..=COMMAND_OCTETS_MAX => Ok(()),
         octets => Err(ProposeError::TooLarge {

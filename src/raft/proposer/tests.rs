@@ -24,7 +24,7 @@ async fn started(tasks: &Tasks) -> (Raft, Reader) {
 }
 
 /// A proposer whose queue nobody drains.
-fn stuck(raft: &Raft, queue_length_max: usize) -> (Proposer, mpsc::Receiver<Queued>) {
+fn stuck(raft: &Raft, queue_length_max: usize) -> (Proposer, mpsc::Receiver<QueuedCommand>) {
     let (queue, queued) = mpsc::channel(queue_length_max);
     let proposer = Proposer {
         queue,

@@ -1,5 +1,5 @@
 //! The head of a snapshot: what it is a picture of. Its own explicit encoding, little endian, so
-//! that neither the consensus library nor a derive decides what is on disk:
+//! that neither openraft nor a derive decides what is on disk:
 //! `{"hrldsnap", format u16, length u32, body, crc32c u32}`, the checksum over all before it.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -23,7 +23,7 @@ use crate::store::State;
 
 use super::types::Types;
 
-pub(super) use kept::{Kept, Loaded};
+pub(super) use kept::{Kept, LoadedSnapshot};
 
 /// A whole snapshot. Clones are the same octets; those on disk go with the last clone once they are
 /// replaced.
@@ -98,7 +98,7 @@ impl Image {
 
 /// A snapshot that is being received or written. Dropped unfinished, it leaves nothing behind.
 #[derive(Debug)]
-pub(super) struct Incoming {
+pub(super) struct PartialSnapshot {
     to: To,
     octets: u64,
     octets_max: u64,
@@ -149,7 +149,7 @@ impl Drop for Partial {
     }
 }
 
-impl io::Write for Incoming {
+impl io::Write for PartialSnapshot {
     fn write(&mut self, octets: &[u8]) -> io::Result<usize> {
         let (length, limit) = (self.octets + octets.len() as u64, self.octets_max);
         if length > limit {
@@ -173,7 +173,7 @@ impl io::Write for Incoming {
     }
 }
 
-impl Incoming {
+impl PartialSnapshot {
     /// One in memory, that anybody may write.
     #[cfg(test)]
     pub(super) fn in_memory() -> Self {
@@ -221,7 +221,7 @@ impl Incoming {
 pub(super) fn write(
     meta: &SnapshotMetaOf<Types>,
     state: &State,
-    out: Incoming,
+    out: PartialSnapshot,
 ) -> io::Result<Image> {
     let mut out = io::BufWriter::with_capacity(1 << 18, out);
     header::write(meta, &mut out)?;

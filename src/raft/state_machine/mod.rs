@@ -1,4 +1,4 @@
-//! The end of the log: hands what is decided to the catalog's one writer, in batches, and makes and
+//! The end of the log: hands what is committed to the catalog's one writer, in batches, and makes and
 //! takes in snapshots.
 //!
 //! Owns what is applied here; `thread` has the catalog's writer on a thread of its own, since
@@ -34,12 +34,12 @@ use crate::task::Tasks;
 use crate::types::Index;
 
 use super::log_store::is_full;
-use super::snapshots::{Image, Kept, Loaded, write};
+use super::snapshots::{Image, Kept, LoadedSnapshot, write};
 use super::types::{Reply, Types};
-use thread::{ApplyThread, Decided};
+use thread::{ApplyThread, CommittedEntry};
 use volume::Volume;
 
-pub(super) use recovery::{Recovered, recover};
+pub(super) use recovery::{RecoveredState, recover};
 
 /// Entries that are applied and published together, at most.
 const BATCH_LENGTH_MAX: usize = 512;
@@ -50,7 +50,7 @@ const ROOM_PAUSE_MAX: Duration = Duration::from_secs(300);
 
 /// What the state machine tells others.
 #[derive(Clone, Debug)]
-pub(super) struct Told {
+pub(super) struct ApplyProgress {
     /// Position up to which everything is applied and published.
     pub(super) applied: watch::Sender<Index>,
     /// So much was applied that it is time to look whether a snapshot is due.
@@ -62,7 +62,7 @@ pub(super) struct Told {
     apply_seconds: Histogram,
 }
 
-impl Told {
+impl ApplyProgress {
     pub(super) fn new(metrics: &Metrics) -> Self {
         let snapshot_octets = Arc::<AtomicU64>::default();
         let shown = Arc::clone(&snapshot_octets);
@@ -96,7 +96,7 @@ impl Told {
     }
 }
 
-impl Told {
+impl ApplyProgress {
     /// Whether so much was applied since the last snapshot that another one is due. Asked again and
     /// again: the library does not listen while it makes one.
     pub(super) fn wants_snapshot(&self) -> bool {
@@ -119,7 +119,7 @@ impl Told {
 pub(super) struct StateMachine {
     thread: ApplyThread,
     kept: Kept,
-    told: Told,
+    told: ApplyProgress,
     applied: Option<LogIdOf<Types>>,
     membership: StoredMembershipOf<Types>,
 }
@@ -130,12 +130,12 @@ impl StateMachine {
     /// # Errors
     /// The system refuses a thread.
     pub(super) fn start(
-        recovered: Recovered,
+        recovered: RecoveredState,
         kept: Kept,
-        told: Told,
+        told: ApplyProgress,
         tasks: &Tasks,
     ) -> io::Result<Self> {
-        let Recovered { writer, position } = recovered;
+        let RecoveredState { writer, position } = recovered;
         let thread = ApplyThread::start(writer, told.clone(), tasks)?;
         let machine = Self {
             thread,
@@ -165,7 +165,7 @@ impl StateMachine {
         &mut self,
         batch: Vec<Result<EntryResponder<Types>, io::Error>>,
     ) -> io::Result<()> {
-        let mut decided = Vec::with_capacity(batch.len());
+        let mut committed = Vec::with_capacity(batch.len());
         let mut responders = Vec::with_capacity(batch.len());
         let (mut last, mut membership, mut octets) = (self.applied, None, 0);
         for item in batch {
@@ -186,10 +186,10 @@ impl StateMachine {
             };
             last = Some(entry.log_id);
             let index = Index(entry.log_id.index);
-            decided.push(Decided { index, command });
+            committed.push(CommittedEntry { index, command });
             responders.push(responder);
         }
-        let outcomes = self.thread.apply(decided).await?;
+        let outcomes = self.thread.apply(committed).await?;
         self.applied = last;
         if let Some(membership) = membership {
             self.membership = membership;
@@ -254,7 +254,7 @@ impl RaftStateMachine<Types> for StateMachine {
         let image = snapshot.clone();
         let load = move || {
             let (meta, state) = match kept.take_checked(&expected) {
-                Some(Loaded { meta, state }) => (meta, state),
+                Some(LoadedSnapshot { meta, state }) => (meta, state),
                 None => image.read().map_err(io::Error::other)?,
             };
             if meta.last_log_id != expected.last_log_id {
@@ -283,7 +283,7 @@ pub(super) struct Builder {
     /// `None` if the thread is gone.
     state: Option<Arc<State>>,
     kept: Kept,
-    told: Told,
+    told: ApplyProgress,
 }
 
 impl RaftSnapshotBuilder<Types> for Builder {

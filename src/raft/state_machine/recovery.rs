@@ -1,4 +1,4 @@
-//! A start: the newest snapshot, and behind it the log as far as it is known to be decided, before
+//! A start: the newest snapshot, and behind it the log as far as it is known to be committed, before
 //! the library begins. That would apply the same entries a few at a time, and publish each time.
 //!
 //! The log is read, checked and decoded while what was read before is applied on another thread.
@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 
 use crate::clock;
 use crate::raft::log_store::LogStore;
-use crate::raft::snapshots::Loaded;
+use crate::raft::snapshots::LoadedSnapshot;
 use crate::raft::types::Types;
 use crate::store::{Command, Corrupt, State, Writer, stored};
 use crate::types::Index;
@@ -27,7 +27,7 @@ type Portion = Vec<(Index, Command)>;
 
 /// What a start has made of snapshot and log.
 #[derive(Debug)]
-pub(in crate::raft) struct Recovered {
+pub(in crate::raft) struct RecoveredState {
     pub(super) writer: Writer,
     pub(super) position: Position,
 }
@@ -48,9 +48,9 @@ pub(super) struct Position {
 /// The log cannot be read, or contradicts itself or the snapshot.
 pub(in crate::raft) async fn recover(
     writer: Writer,
-    loaded: Option<Loaded>,
+    loaded: Option<LoadedSnapshot>,
     log: &mut LogStore,
-) -> io::Result<Recovered> {
+) -> io::Result<RecoveredState> {
     let mut position = Position::default();
     let mut state = State::default();
     if let Some(loaded) = loaded {
@@ -58,28 +58,28 @@ pub(in crate::raft) async fn recover(
         position.membership = loaded.meta.last_membership;
         state = loaded.state;
     }
-    let decided = log.read_committed().await?;
-    if position.applied.max(decided).is_none() {
-        return Ok(Recovered { writer, position });
+    let committed = log.read_committed().await?;
+    if position.applied.max(committed).is_none() {
+        return Ok(RecoveredState { writer, position });
     }
     let (portions, queue) = mpsc::channel(PORTIONS_MAX);
     let applying = tokio::task::spawn_blocking(move || apply(writer, state, queue));
-    let read = read(log, decided, &mut position, &portions).await;
+    let read = read(log, committed, &mut position, &portions).await;
     drop(portions);
     // Where both fail, the reading did because nobody was left to apply.
     let writer = applying.await.map_err(io::Error::other)??;
-    read.map(|()| Recovered { writer, position })
+    read.map(|()| RecoveredState { writer, position })
 }
 
-/// Hands on what is behind `position` up to `decided`, and moves it there.
+/// Hands on what is behind `position` up to `committed`, and moves it there.
 async fn read(
     log: &mut LogStore,
-    decided: Option<LogIdOf<Types>>,
+    committed: Option<LogIdOf<Types>>,
     position: &mut Position,
     portions: &mpsc::Sender<Portion>,
 ) -> io::Result<()> {
     let after = |last: Option<LogIdOf<Types>>| last.map_or(0, |last| last.index + 1);
-    let (mut next, end) = (after(position.applied), after(decided));
+    let (mut next, end) = (after(position.applied), after(committed));
     while next < end {
         let entries = log.limited_get_log_entries(next, end).await?;
         if entries.first().map(|entry| entry.log_id.index) != Some(next) {

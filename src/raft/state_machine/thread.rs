@@ -11,12 +11,12 @@ use crate::store::{Outcome, State, Writer};
 use crate::task::Tasks;
 use crate::types::Index;
 
-use super::Told;
+use super::ApplyProgress;
 use super::recovery::decode;
 
 /// One entry of the log.
 #[derive(Debug)]
-pub(super) struct Decided {
+pub(super) struct CommittedEntry {
     pub(super) index: Index,
     /// A command in its stored form; none for entries that are the library's own.
     pub(super) command: Option<Bytes>,
@@ -26,7 +26,7 @@ type Outcomes = Vec<Option<Outcome>>;
 
 #[derive(Debug)]
 enum Work {
-    Apply(Vec<Decided>, oneshot::Sender<io::Result<Outcomes>>),
+    Apply(Vec<CommittedEntry>, oneshot::Sender<io::Result<Outcomes>>),
     Install(Index, Box<State>, oneshot::Sender<io::Result<()>>),
     State(oneshot::Sender<Arc<State>>),
 }
@@ -44,7 +44,7 @@ fn ended<E>(_: E) -> io::Error {
 impl ApplyThread {
     /// # Errors
     /// The system refuses a thread.
-    pub(super) fn start(writer: Writer, told: Told, tasks: &Tasks) -> io::Result<Self> {
+    pub(super) fn start(writer: Writer, told: ApplyProgress, tasks: &Tasks) -> io::Result<Self> {
         // Whoever hands out work waits for its end: there is never more than one.
         let (work, mut queue) = mpsc::channel(1);
         let mut applier = Applier { writer, told };
@@ -60,7 +60,7 @@ impl ApplyThread {
     ///
     /// # Errors
     /// An entry cannot be applied; nothing of the batch is published.
-    pub(super) async fn apply(&self, batch: Vec<Decided>) -> io::Result<Outcomes> {
+    pub(super) async fn apply(&self, batch: Vec<CommittedEntry>) -> io::Result<Outcomes> {
         let (sender, answer) = oneshot::channel();
         let work = Work::Apply(batch, sender);
         self.work.send(work).await.map_err(ended)?;
@@ -88,7 +88,7 @@ impl ApplyThread {
 
 struct Applier {
     writer: Writer,
-    told: Told,
+    told: ApplyProgress,
 }
 
 impl Applier {
@@ -101,12 +101,12 @@ impl Applier {
         }
     }
 
-    fn apply(&mut self, batch: Vec<Decided>) -> io::Result<Outcomes> {
+    fn apply(&mut self, batch: Vec<CommittedEntry>) -> io::Result<Outcomes> {
         let start = clock::monotonic();
         let last = batch.last().map(|entry| entry.index);
         let is_command: Vec<_> = batch.iter().map(|entry| entry.command.is_some()).collect();
         let mut commands = Vec::with_capacity(batch.len());
-        for Decided { index, command } in batch {
+        for CommittedEntry { index, command } in batch {
             let Some(octets) = command else { continue };
             commands.push((index, decode(index, &octets)?));
         }

@@ -47,16 +47,16 @@ async fn a_snapshot_that_cannot_be_read_is_not_installed() {
 }
 
 #[tokio::test]
-async fn entries_that_contradict_what_is_decided_are_refused() {
+async fn entries_that_contradict_what_is_committed_are_refused() {
     let mut cluster = Cluster::start(1).await;
     let leader = cluster.leader().await;
     let before = leader.write().await;
     let metrics = leader.raft.node.core.library.metrics();
-    let decided = metrics.borrow_watched().local_committed.unwrap();
-    let term = decided.leader_id.term + 1;
+    let committed = metrics.borrow_watched().local_committed.unwrap();
+    let term = committed.leader_id.term + 1;
     let request = AppendEntriesRequest::<Types> {
         vote: VoteOf::<Types>::new_committed(term, STRANGER),
-        prev_log_id: Some(position(term, decided.index)),
+        prev_log_id: Some(position(term, committed.index)),
         entries: Vec::new(),
         leader_commit: None,
     };

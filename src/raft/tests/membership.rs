@@ -154,7 +154,7 @@ async fn who_was_never_reached_has_got_nowhere() {
         matched(leader, id) >= Some(index)
     })
     .await;
-    // It applies what it has stored once it hears that this is decided.
+    // It applies what it has stored once it hears that this is committed.
     eventually("it has applied it", async || {
         second.reader.applied() >= index
     })

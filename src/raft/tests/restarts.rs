@@ -37,7 +37,7 @@ async fn all_end_and_come_back_with_what_they_had() {
     }
     compact(cluster.leader().await).await;
     let last = cluster.leader().await.write().await;
-    // The next command tells the others that the one before it is decided.
+    // The next command tells the others that the one before it is committed.
     cluster.leader().await.write().await;
     cluster.converge().await;
     let configs = cluster.stop().await;
@@ -121,7 +121,7 @@ async fn a_leader_that_comes_back_leads_only_once_it_is_elected_again() {
     }
 }
 
-/// Entries that only the leader and another server have are decided. The other one loses its log:
+/// Entries that only the leader and another server have are committed. The other one loses its log:
 /// its vote must not make the third one lead, which lacks them too.
 #[tokio::test]
 async fn who_has_lost_its_log_makes_nobody_lead_who_lacks_what_it_had() {
@@ -179,7 +179,7 @@ async fn who_has_lost_its_log_makes_nobody_lead_who_lacks_what_it_had() {
 }
 
 /// What a leader would send to a server that it takes for empty: the log in this directory, without
-/// its end, and that all of it is decided.
+/// its end, and that all of it is committed.
 async fn most_of(config: &Config) -> AppendEntriesRequest<Types> {
     let tasks = Tasks::new();
     let mut log = LogStore::open(config.directory.as_deref(), &tasks).unwrap();

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, ReadBuf};
 
-use super::shares::{Held, Share, Shares};
+use super::shares::{Reservation, Share, Shares};
 use crate::msgpack::{ReadError, Reader, Scanner, Writer};
 
 /// Octets that are read at a time.
@@ -58,13 +58,13 @@ pub(super) enum FrameError {
 /// it is given back while nothing is being read, so that idle streams cost nothing. What it holds
 /// beyond one read is taken from a budget that all streams share.
 #[derive(Debug)]
-pub(super) struct Incoming<S> {
+pub(super) struct ValueReader<S> {
     stream: S,
     buffer: Vec<u8>,
     /// Where the value that is being read ends, as far as is known.
     scanner: Option<Scanner>,
     budget: Budget,
-    held: Option<Held>,
+    held: Option<Reservation>,
 }
 
 /// Memory for values that are being read, shared by many streams; in units of [`CHUNK`].
@@ -94,7 +94,7 @@ impl Budget {
     }
 }
 
-impl<S: AsyncRead + Unpin> Incoming<S> {
+impl<S: AsyncRead + Unpin> ValueReader<S> {
     /// Reads from `stream`.
     pub(super) fn new(stream: S, budget: Budget) -> Self {
         Self {
@@ -169,7 +169,7 @@ impl<S: AsyncRead + Unpin> Incoming<S> {
 
     /// Reads once, after there is room for it; whether anything came.
     async fn fill(&mut self) -> Result<bool, FrameError> {
-        let held = self.held.as_ref().map_or(0, Held::units);
+        let held = self.held.as_ref().map_or(0, Reservation::units);
         // The first read is free, so that small requests do not wait for large ones.
         if self.buffer.len() >= (held + 1) * CHUNK {
             let one = tokio::time::timeout(MEMORY_WAIT, self.budget.0.hold_one());

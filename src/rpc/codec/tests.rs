@@ -119,8 +119,8 @@ fn again(octets: &[u8]) -> Vec<u8> {
     out
 }
 
-fn incoming(octets: &[u8]) -> Incoming<&[u8]> {
-    Incoming::new(octets, Budget::new(1 << 20))
+fn incoming(octets: &[u8]) -> ValueReader<&[u8]> {
+    ValueReader::new(octets, Budget::new(1 << 20))
 }
 
 #[tokio::test]
@@ -178,7 +178,7 @@ fn recorded_values_are_written_as_they_were() {
 #[tokio::test]
 async fn a_value_that_comes_octet_by_octet_survives_being_given_up() {
     let (mut writer, reader) = tokio::io::duplex(1);
-    let mut incoming = Incoming::new(reader, Budget::new(1 << 20));
+    let mut incoming = ValueReader::new(reader, Budget::new(1 << 20));
     for octet in [0x82, 0xa1, b'a', 0x01, 0xa1, b'b', 0x92, 0x02] {
         writer.write_all(&[octet]).await.unwrap();
         tokio::select! {
@@ -223,7 +223,7 @@ async fn values_that_come_in_pieces_of_any_length_are_the_same() {
     let octets = call.unwrap().response;
     for piece in [1, 2, 3, 7, 100, 4_095, 4_097] {
         let (mut writer, reader) = tokio::io::duplex(piece);
-        let mut incoming = Incoming::new(reader, Budget::new(1 << 20));
+        let mut incoming = ValueReader::new(reader, Budget::new(1 << 20));
         let sent = octets.repeat(3);
         let write = async {
             writer.write_all(&sent).await.unwrap();
@@ -245,7 +245,7 @@ async fn values_that_come_in_pieces_of_any_length_are_the_same() {
 async fn a_stream_without_a_request_has_no_memory() {
     let (mut writer, reader) = tokio::io::duplex(100_000);
     let budget = Budget::new(1 << 20);
-    let mut incoming = Incoming::new(reader, budget.clone());
+    let mut incoming = ValueReader::new(reader, budget.clone());
     let long = [&b"\xdb\x00\x00\x80\x00"[..], &vec![b'x'; 32_768]].concat();
     writer.write_all(&long).await.unwrap();
     assert!(incoming.begin().await.unwrap());
@@ -263,19 +263,19 @@ async fn a_stream_without_a_request_has_no_memory() {
 async fn a_large_value_waits_for_memory_and_a_small_one_does_not() {
     let budget = Budget::new(16_384);
     let long = [&b"\xdb\x00\x00\x80\x00"[..], &vec![b'x'; 32_768]].concat();
-    let mut first = Incoming::new(&long[..20_000], budget.clone());
+    let mut first = ValueReader::new(&long[..20_000], budget.clone());
     // Nothing more comes for the first one, which keeps what it has.
     assert!(matches!(first.value(1 << 20).await, Err(FrameError::Io(_))));
-    let mut second = Incoming::new(&long[..], budget.clone());
+    let mut second = ValueReader::new(&long[..], budget.clone());
     let started = crate::clock::now();
     assert!(matches!(
         second.value(1 << 20).await,
         Err(FrameError::Memory)
     ));
     assert_eq!(started.elapsed(), MEMORY_WAIT);
-    let mut small = Incoming::new(&long[..5], budget.clone());
+    let mut small = ValueReader::new(&long[..5], budget.clone());
     assert!(small.begin().await.unwrap());
-    let mut small = Incoming::new(&b"\x2a"[..], budget);
+    let mut small = ValueReader::new(&b"\x2a"[..], budget);
     assert_eq!(small.value(10).await.unwrap().unwrap(), b"\x2a");
 }
 
@@ -287,7 +287,7 @@ async fn an_end_is_seen_behind_what_was_read_ahead_and_no_more_is_read() {
     assert_eq!(incoming.value(10).await.unwrap().unwrap(), b"\x02");
     assert!(!incoming.begin().await.unwrap());
     let many = vec![7; 100_000];
-    let mut incoming = Incoming::new(&many[..], Budget::new(1 << 20));
+    let mut incoming = ValueReader::new(&many[..], Budget::new(1 << 20));
     assert!(now(incoming.end()).await.is_none());
     assert!(incoming.buffer.len() < 2 * CHUNK);
 }

@@ -20,7 +20,7 @@ use super::connection::Server;
 use super::counts::{Counts, Refusal};
 use super::serve::Calls;
 use super::shares::Shares;
-use super::{Pending, Service, serve, yamux};
+use super::{BoxFuture, Service, serve, yamux};
 use crate::clients::{Clients, Full, Place};
 use crate::clock;
 use crate::log::OncePerMinute;
@@ -40,11 +40,11 @@ const KEEP_ALIVE: Duration = Duration::from_secs(30);
 const REQUESTS_OCTETS_MAX: usize = 64 << 20;
 /// Of which one address may have so many.
 const REQUESTS_OF_SOURCE_OCTETS_MAX: usize = 16 << 20;
-/// Streams over all sessions.
+/// Streams over all muxes.
 const STREAMS_MAX: usize = 65_536;
 /// Of which one address may have so many.
 const STREAMS_OF_SOURCE_MAX: usize = 16_384;
-/// Octets of all streams of a session that nobody has read.
+/// Octets of all streams of a mux that nobody has read.
 const UNREAD_OCTETS_MAX: usize = 2 << 20;
 /// Silence after which an agent is pinged. Agents ping after 30 s, so only one side does.
 const PING_INTERVAL: Duration = Duration::from_secs(35);
@@ -63,7 +63,7 @@ pub struct Config {
     pub connections_of_client_max: usize,
     /// Longest wait for the first octet, and for TLS (`limits.rpc_handshake_timeout`). Default 5 s.
     pub handshake_timeout: Duration,
-    /// Streams of one session.
+    /// Streams of one mux.
     pub streams_max: usize,
     /// Longest request, in octets.
     pub request_octets_max: usize,
@@ -94,13 +94,13 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Octets for T {}
 /// What serves connections with another first octet than the agent RPC's.
 pub trait ConnectionHandler: Send + Sync + 'static {
     /// Serves one connection to its end.
-    fn serve(&self, connection: Box<dyn Octets>, peer: SocketAddr) -> Pending<'_, ()>;
+    fn serve(&self, connection: Box<dyn Octets>, peer: SocketAddr) -> BoxFuture<'_, ()>;
 }
 
 /// Who serves which first octet.
 #[derive(Clone)]
 pub struct Handlers {
-    /// Calls, sessions and snapshots.
+    /// Calls, muxes and snapshots.
     pub service: Arc<dyn Service>,
     /// Raft between herald servers; without it such connections are closed.
     pub raft: Option<Arc<dyn ConnectionHandler>>,
@@ -134,7 +134,7 @@ impl Listener {
         })
     }
 
-    /// Addresses whose sessions, or connections of servers, have ended from now on: an agent there may
+    /// Addresses whose muxes, or connections of servers, have ended from now on: an agent there may
     /// be gone.
     pub fn ended(&self) -> broadcast::Receiver<IpAddr> {
         self.ended.subscribe()
@@ -172,7 +172,7 @@ fn server(
     tasks: &Tasks,
 ) -> Arc<Server> {
     Arc::new(Server {
-        session: yamux::Settings {
+        mux: yamux::Settings {
             streams_max: config.streams_max,
             unread_octets_max: UNREAD_OCTETS_MAX,
             overflows: counts.streams_overflowed.clone(),

@@ -16,21 +16,21 @@ struct OfKind {
 /// What is counted. Clones count together.
 #[derive(Clone, Debug)]
 pub(super) struct Counts {
-    sessions: Gauge,
+    muxes: Gauge,
     dials_failed: Counter,
     calls: Counter,
     failures: Family<OfKind, Counter>,
 }
 
-/// A session, counted for as long as this is kept.
+/// A mux, counted for as long as this is kept.
 #[derive(Debug)]
-pub(super) struct Counted(Gauge);
+pub(super) struct GaugeGuard(Gauge);
 
 impl Counts {
     /// The counters of `metrics`, registered once.
     pub(super) fn of(metrics: &Metrics) -> Self {
         metrics.set(|metrics| Self {
-            sessions: metrics.register(
+            muxes: metrics.register(
                 "rpc_client_sessions",
                 "Sessions with servers that are kept for calls",
                 Gauge::default(),
@@ -49,10 +49,10 @@ impl Counts {
         })
     }
 
-    /// A session begins.
-    pub(super) fn session(&self) -> Counted {
-        self.sessions.inc();
-        Counted(self.sessions.clone())
+    /// A mux begins.
+    pub(super) fn mux(&self) -> GaugeGuard {
+        self.muxes.inc();
+        GaugeGuard(self.muxes.clone())
     }
 
     /// No connection came about.
@@ -77,7 +77,7 @@ impl Counts {
     }
 }
 
-impl Drop for Counted {
+impl Drop for GaugeGuard {
     fn drop(&mut self) {
         self.0.dec();
     }

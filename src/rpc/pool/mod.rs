@@ -1,4 +1,4 @@
-//! Calls servers: one session for each, its streams used again.
+//! Calls servers: one mux for each, its streams used again.
 //!
 //! Owns connections to servers and the streams on them; which server is called is up to
 //! [`Rotation`](super::Rotation).
@@ -11,8 +11,8 @@
 //! or its failure.
 
 mod counts;
+mod mux;
 mod places;
-mod session;
 
 use std::collections::HashMap;
 use std::io;
@@ -27,9 +27,9 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use self::counts::Counts;
+use self::mux::{Mux, UnderWay};
 use self::places::Places;
-use self::session::{Session, UnderWay};
-use super::codec::{Budget, Incoming};
+use super::codec::{Budget, ValueReader};
 use super::dial::{self, dial_from};
 use super::octet;
 use super::yamux::{Opener, Settings, Stream};
@@ -38,7 +38,7 @@ use crate::metrics::Metrics;
 use crate::task::Tasks;
 use crate::tls::Tls;
 
-/// Octets of answers that are being read, over all sessions.
+/// Octets of answers that are being read, over all muxes.
 const HELD_OCTETS_MAX: usize = 256 << 20;
 
 /// Bounds of a pool.
@@ -46,11 +46,11 @@ const HELD_OCTETS_MAX: usize = 256 << 20;
 pub struct PoolConfig {
     /// Longest wait for a connection. Default 10 s.
     pub dial_timeout: Duration,
-    /// A session without calls is closed after this. Default 127 s.
+    /// A mux without calls is closed after this. Default 127 s.
     pub idle_timeout: Duration,
-    /// Idle streams kept for each session. Default 32.
+    /// Idle streams kept for each mux. Default 32.
     pub idle_streams_max: usize,
-    /// Streams in use on one session; more calls wait. Default 256: servers of Consul 1.8 reset
+    /// Streams in use on one mux; more calls wait. Default 256: servers of Consul 1.8 reset
     /// streams beyond that number of which they have not accepted any.
     pub streams_max: usize,
     /// Longest answer, in octets. Default 64 MiB.
@@ -99,7 +99,7 @@ pub enum CallError {
     Deadline(Duration),
 }
 
-/// Sessions with servers. Clones share them, and the places for calls.
+/// Muxes with servers. Clones share them, and the places for calls.
 #[derive(Clone, Debug)]
 pub struct Pool {
     inner: Arc<Inner>,
@@ -129,20 +129,20 @@ struct Server {
 
 #[derive(Debug, Default)]
 struct Slot {
-    session: Option<Arc<Session>>,
+    mux: Option<Arc<Mux>>,
     /// How the last dial failed, if it did.
     failure: Option<(io::ErrorKind, String)>,
 }
 
 /// All that a call needs before something is sent.
 struct Ready {
-    session: Arc<Session>,
-    stream: Incoming<Stream>,
+    mux: Arc<Mux>,
+    stream: ValueReader<Stream>,
     _place: OwnedSemaphorePermit,
 }
 
 impl Pool {
-    /// No sessions yet.
+    /// No muxes yet.
     pub fn new(config: PoolConfig, metrics: &Metrics, tasks: &Tasks) -> Self {
         Self {
             places: Arc::new(Places::new(config.streams_max)),
@@ -156,7 +156,7 @@ impl Pool {
         }
     }
 
-    /// Shares the sessions, with `streams_max` further places at each server: calls that take these
+    /// Shares the muxes, with `streams_max` further places at each server: calls that take these
     /// keep none of the others waiting.
     #[must_use]
     pub fn with_places(&self, streams_max: usize) -> Self {
@@ -214,10 +214,10 @@ impl Inner {
             server: address,
             source,
         })?;
-        let session = Arc::clone(&ready.session);
-        let _under_way = UnderWay::begin(&session);
+        let mux = Arc::clone(&ready.mux);
+        let _under_way = UnderWay::begin(&mux);
         let octets_max = self.config.answer_octets_max;
-        let answer = session.exchange(&mut ready.stream, method, body, octets_max);
+        let answer = mux.exchange(&mut ready.stream, method, body, octets_max);
         let late = |_| {
             Err(CallError::Deadline(
                 deadline.saturating_duration_since(begin),
@@ -233,11 +233,11 @@ impl Inner {
             drop(timeout_at(deadline, ready.stream.stream().shutdown()).await);
         }
         let result = result?;
-        session.keep(ready.stream, self.config.idle_streams_max);
+        mux.keep(ready.stream, self.config.idle_streams_max);
         Ok(result)
     }
 
-    /// A place and a stream of the session with a server, before `deadline`.
+    /// A place and a stream of the mux with a server, before `deadline`.
     async fn ready(
         &self,
         server: &Arc<Server>,
@@ -247,27 +247,27 @@ impl Inner {
         let place = timeout_at(deadline, places.acquire_owned()).await;
         let place = place.map_err(|_| crowded())?.map_err(io::Error::other)?;
         let found = timeout_at(deadline, self.stream(server)).await;
-        let (session, stream) = found.unwrap_or_else(|_| Err(dial::late(server.address)))?;
+        let (mux, stream) = found.unwrap_or_else(|_| Err(dial::late(server.address)))?;
         // Where nothing has to be waited for, nobody has looked at the clock yet.
         if clock::now() >= deadline {
             return Err(dial::late(server.address));
         }
         Ok(Ready {
-            session,
+            mux,
             stream,
             _place: place,
         })
     }
 
-    async fn stream(&self, server: &Arc<Server>) -> io::Result<(Arc<Session>, Incoming<Stream>)> {
-        let session = self.session(server).await?;
-        if let Ok(stream) = session.stream(&self.budget) {
-            return Ok((session, stream));
+    async fn stream(&self, server: &Arc<Server>) -> io::Result<(Arc<Mux>, ValueReader<Stream>)> {
+        let mux = self.mux(server).await?;
+        if let Ok(stream) = mux.stream(&self.budget) {
+            return Ok((mux, stream));
         }
         // It has ended just now, or takes no more streams: another one, once.
-        let session = self.session(server).await?;
-        let stream = session.stream(&self.budget)?;
-        Ok((session, stream))
+        let mux = self.mux(server).await?;
+        let stream = mux.stream(&self.budget)?;
+        Ok((mux, stream))
     }
 
     fn server(&self, address: SocketAddr) -> Arc<Server> {
@@ -287,12 +287,12 @@ impl Inner {
         server
     }
 
-    /// The session with a server; a new one where there is none, or none that is good.
-    async fn session(&self, server: &Arc<Server>) -> io::Result<Arc<Session>> {
+    /// The mux with a server; a new one where there is none, or none that is good.
+    async fn mux(&self, server: &Arc<Server>) -> io::Result<Arc<Mux>> {
         let seen = server.dials.load(Ordering::Acquire);
         let mut slot = server.slot.lock().await;
-        if let Some(session) = slot.session.as_ref().filter(|it| it.is_open()) {
-            return Ok(Arc::clone(session));
+        if let Some(mux) = slot.mux.as_ref().filter(|it| it.is_open()) {
+            return Ok(Arc::clone(mux));
         }
         // Who came while it was being dialled shares the failure.
         if let Some((kind, text)) = &slot.failure
@@ -307,17 +307,17 @@ impl Inner {
             self.counts.dial_failed();
             slot.failure = Some((error.kind(), error.to_string()));
         })?;
-        let session = Arc::new(Session::new(opener, self.counts.session()));
-        slot.session = Some(Arc::clone(&session));
+        let mux = Arc::new(Mux::new(opener, self.counts.mux()));
+        slot.mux = Some(Arc::clone(&mux));
         drop(slot);
-        self.close_when_idle(server, &session);
-        Ok(session)
+        self.close_when_idle(server, &mux);
+        Ok(mux)
     }
 
-    /// A new session, within the time for it.
+    /// A new mux, within the time for it.
     async fn dial(&self, server: SocketAddr) -> io::Result<Opener> {
         let (tls, source) = (self.config.tls.as_ref(), self.config.source);
-        let dialled = dial_from(source, server, octet::SESSION, tls);
+        let dialled = dial_from(source, server, octet::MUX, tls);
         let dialled = tokio::time::timeout(self.config.dial_timeout, dialled).await;
         let connection = dialled.unwrap_or_else(|_| Err(dial::late(server)))?;
         let settings = Settings {
@@ -327,22 +327,22 @@ impl Inner {
         Ok(Opener::start(connection, settings, &self.tasks))
     }
 
-    /// Drops a session that has not been used for long; it ends with its streams.
-    fn close_when_idle(&self, server: &Arc<Server>, session: &Arc<Session>) {
-        let (server, session) = (Arc::downgrade(server), Arc::downgrade(session));
+    /// Drops a mux that has not been used for long; it ends with its streams.
+    fn close_when_idle(&self, server: &Arc<Server>, mux: &Arc<Mux>) {
+        let (server, mux) = (Arc::downgrade(server), Arc::downgrade(mux));
         let timeout = self.config.idle_timeout;
         self.tasks.spawn(async move {
             loop {
-                let Some(until) = session.upgrade().map(|it| it.idle_until(timeout)) else {
+                let Some(until) = mux.upgrade().map(|it| it.idle_until(timeout)) else {
                     return;
                 };
                 tokio::time::sleep_until(until).await;
-                let (Some(server), Some(session)) = (server.upgrade(), session.upgrade()) else {
+                let (Some(server), Some(mux)) = (server.upgrade(), mux.upgrade()) else {
                     return;
                 };
                 let mut slot = server.slot.lock().await;
-                if session.idle_until(timeout) <= clock::now() {
-                    slot.session.take_if(|it| Arc::ptr_eq(it, &session));
+                if mux.idle_until(timeout) <= clock::now() {
+                    slot.mux.take_if(|it| Arc::ptr_eq(it, &mux));
                     return;
                 }
             }
@@ -358,7 +358,7 @@ impl Inner {
 impl Server {
     fn is_connected(&self) -> bool {
         let slot = self.slot.try_lock();
-        slot.map_or(true, |slot| slot.session.is_some())
+        slot.map_or(true, |slot| slot.mux.is_some())
     }
 }
 

@@ -312,7 +312,7 @@ async fn calls_beyond_the_places_wait_for_one() {
 }
 
 #[tokio::test]
-async fn a_session_without_calls_is_closed() {
+async fn a_mux_without_calls_is_closed() {
     let (server, watched) = (TestServer::start().await, Watched::new(small()));
     watched.call(server.address, "Test.Echo").await.unwrap();
     pause();
@@ -334,7 +334,7 @@ async fn a_session_without_calls_is_closed() {
 }
 
 #[tokio::test]
-async fn a_session_with_a_call_under_way_is_kept() {
+async fn a_mux_with_a_call_under_way_is_kept() {
     let (server, watched) = (TestServer::start().await, Watched::new(small()));
     watched.park(server.address);
     server.sees(|seen| seen.calls.len() == 1).await;
@@ -358,7 +358,7 @@ async fn a_server_that_goes_breaks_its_calls_and_is_dialled_anew() {
     assert_eq!(server.seen().connections, 2);
     let address = server.kill().await;
     let again = TestServer::at(address).await;
-    // It may not have been noticed yet that the session has ended.
+    // It may not have been noticed yet that the mux has ended.
     if watched.call(address, "Test.Echo").await.is_err() {
         watched.call(address, "Test.Echo").await.unwrap();
     }

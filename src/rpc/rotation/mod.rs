@@ -43,7 +43,7 @@ pub struct Rotation {
 struct Order {
     current: Vec<SocketAddr>,
     /// The order without failures. It is random, which spreads the agents, and stays, so that an agent
-    /// needs only one session.
+    /// needs only one mux.
     preferred: Vec<SocketAddr>,
 }
 

@@ -1,8 +1,8 @@
-//! Frames of a session that belong to none of its streams.
+//! Frames of a mux that belong to none of its streams.
 
 use super::frame::{Flags, Header, Kind};
 
-/// A frame of the session itself, or for a stream that it does not know.
+/// A frame of the mux itself, or for a stream that it does not know.
 #[derive(Debug)]
 pub(super) enum Control {
     /// Whether the peer lives, with a token.

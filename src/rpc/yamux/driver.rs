@@ -1,8 +1,8 @@
-//! Owns the connection of a session: one future reads, writes and watches the time.
+//! Owns the connection of a mux: one future reads, writes and watches the time.
 //!
 //! **Invariant**: octets that cannot be written do not hold up reading, save that a peer which asks
 //! and does not listen is not read any more.
-//! **Invariant**: an idle session has no buffer.
+//! **Invariant**: an idle mux has no buffer.
 
 use std::future::poll_fn;
 use std::io;
@@ -19,16 +19,16 @@ use super::receive::Receiver;
 use super::shared::Shared;
 use super::state::{Output, State};
 use super::timers::{Due, Timers};
-use super::{SessionEnd, Settings, Stream};
+use super::{MuxEnd, Settings, Stream};
 
-/// Octets of one read. They lie on the stack, so that sessions need no buffer to wait with.
+/// Octets of one read. They lie on the stack, so that muxes need no buffer to wait with.
 const READ_OCTETS: usize = 16_384;
 /// Reads and writes before other tasks have their turn.
 const ROUNDS_MAX: usize = 32;
 /// The reason of a go-away for a peer that broke the protocol.
 const GO_AWAY_PROTOCOL: u32 = 1;
 
-/// A session's connection. Dropping it ends the session.
+/// A mux's connection. Dropping it ends the mux.
 pub(super) struct Driver<C> {
     connection: C,
     shared: Arc<Shared>,
@@ -66,31 +66,31 @@ where
         }
     }
 
-    /// Runs the session to its end; gives what the peer opens to `accept`.
-    pub(super) async fn run(&mut self, mut accept: impl FnMut(Stream) + Send) -> SessionEnd {
+    /// Runs the mux to its end; gives what the peer opens to `accept`.
+    pub(super) async fn run(&mut self, mut accept: impl FnMut(Stream) + Send) -> MuxEnd {
         let end = poll_fn(|cx| self.poll(cx, &mut accept)).await;
         self.shared.with(State::end);
         match end {
-            Ended::Done => {
+            StopReason::Done => {
                 // Inside TLS this says that nothing was cut off.
                 let shutdown = poll_fn(|cx| Pin::new(&mut self.connection).poll_shutdown(cx));
-                // The session is over whether or not the peer hears of it.
+                // The mux is over whether or not the peer hears of it.
                 let _ = tokio::time::timeout(self.answer_timeout, shutdown).await;
-                SessionEnd::Closed
+                MuxEnd::Closed
             }
-            Ended::By(SessionEnd::Protocol(reason)) => {
+            StopReason::By(MuxEnd::Protocol(reason)) => {
                 poll_fn(|cx| {
                     self.say_go_away(cx);
                     Poll::Ready(())
                 })
                 .await;
-                SessionEnd::Protocol(reason)
+                MuxEnd::Protocol(reason)
             }
-            Ended::By(end) => end,
+            StopReason::By(end) => end,
         }
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>, accept: &mut impl FnMut(Stream)) -> Poll<Ended> {
+    fn poll(&mut self, cx: &mut Context<'_>, accept: &mut impl FnMut(Stream)) -> Poll<StopReason> {
         for _ in 0..ROUNDS_MAX {
             let moved = match self.poll_round(cx, accept) {
                 Ok(moved) => moved,
@@ -109,13 +109,13 @@ where
         &mut self,
         cx: &mut Context<'_>,
         accept: &mut impl FnMut(Stream),
-    ) -> Result<bool, Ended> {
+    ) -> Result<bool, StopReason> {
         let written = self.poll_write(cx)?;
         let read = self.poll_read(cx, accept)?;
         Ok(written || read)
     }
 
-    fn poll_timers(&mut self, cx: &mut Context<'_>) -> Poll<Ended> {
+    fn poll_timers(&mut self, cx: &mut Context<'_>) -> Poll<StopReason> {
         let shared = &self.shared;
         loop {
             let owes_answer = || shared.with(|state| state.owes_answer());
@@ -124,14 +124,14 @@ where
                 // Wakes this task, if there was nothing to write.
                 Poll::Ready(Due::Ask) => shared.with(State::ask),
                 Poll::Ready(Due::Silent) => {
-                    return Poll::Ready(SessionEnd::Silent(self.answer_timeout).into());
+                    return Poll::Ready(MuxEnd::Silent(self.answer_timeout).into());
                 }
             }
         }
     }
 
     /// Writes what is due. Whether octets were taken.
-    fn poll_write(&mut self, cx: &mut Context<'_>) -> Result<bool, Ended> {
+    fn poll_write(&mut self, cx: &mut Context<'_>) -> Result<bool, StopReason> {
         if self.out.is_empty() {
             let out = &mut self.out;
             let output = self.shared.with(|state| {
@@ -143,14 +143,14 @@ where
                 self.out = Vec::new();
             }
             if output == Output::Done && !self.unflushed {
-                return Err(Ended::Done);
+                return Err(StopReason::Done);
             }
         }
         let mut moved = self.poll_write_out(cx)?;
         if self.out.is_empty() && self.unflushed {
             match Pin::new(&mut self.connection).poll_flush(cx) {
                 Poll::Ready(flushed) => {
-                    flushed.map_err(SessionEnd::Io)?;
+                    flushed.map_err(MuxEnd::Io)?;
                     self.unflushed = false;
                     self.timers.moved();
                     moved = true;
@@ -162,7 +162,7 @@ where
     }
 
     /// Writes frames until all are or the connection takes no more. Whether it took any.
-    fn poll_write_out(&mut self, cx: &mut Context<'_>) -> Result<bool, SessionEnd> {
+    fn poll_write_out(&mut self, cx: &mut Context<'_>) -> Result<bool, MuxEnd> {
         let mut moved = false;
         while let Some(rest) = self.out.get(self.written..)
             && !rest.is_empty()
@@ -194,7 +194,7 @@ where
         &mut self,
         cx: &mut Context<'_>,
         accept: &mut impl FnMut(Stream),
-    ) -> Result<bool, SessionEnd> {
+    ) -> Result<bool, MuxEnd> {
         if self.crowded {
             // Writing goes on first, and wakes this task.
             return Ok(false);
@@ -206,7 +206,7 @@ where
             Poll::Ready(read) => read?,
         }
         if octets.filled().is_empty() {
-            return Err(SessionEnd::Closed);
+            return Err(MuxEnd::Closed);
         }
         self.timers.heard();
         let fed = self.shared.with(|state| {
@@ -219,7 +219,7 @@ where
         for number in std::mem::take(&mut self.opened) {
             accept(Stream::new(Arc::clone(&self.shared), number));
         }
-        fed.map_err(|Violation(reason)| SessionEnd::Protocol(reason))?;
+        fed.map_err(|Violation(reason)| MuxEnd::Protocol(reason))?;
         Ok(true)
     }
 
@@ -254,14 +254,14 @@ impl<C> Drop for Driver<C> {
 }
 
 /// Why a driver stops.
-enum Ended {
-    /// Nobody can use the session any more.
+enum StopReason {
+    /// Nobody can use the mux any more.
     Done,
-    By(SessionEnd),
+    By(MuxEnd),
 }
 
-impl From<SessionEnd> for Ended {
-    fn from(end: SessionEnd) -> Self {
+impl From<MuxEnd> for StopReason {
+    fn from(end: MuxEnd) -> Self {
         Self::By(end)
     }
 }

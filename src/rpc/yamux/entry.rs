@@ -1,4 +1,4 @@
-//! What a session knows of one stream: its windows, its octets, how far each side has come.
+//! What a mux knows of one stream: its windows, its octets, how far each side has come.
 //!
 //! **Invariant**: octets that nobody has read, octets that the peer may still send, and octets that
 //! were read but not yet allowed again are one window together.
@@ -16,16 +16,16 @@ use super::shared::Wakes;
 
 /// Octets of a stream that wait to be sent; whoever writes more waits.
 const UNSENT_OCTETS_MAX: usize = 65_536;
-/// The same while the streams of the session have [`UNSENT_OCTETS_MANY`] unsent together.
+/// The same while the streams of the mux have [`UNSENT_OCTETS_MANY`] unsent together.
 const UNSENT_OCTETS_MIN: usize = 4_096;
-/// Octets that wait to be sent on all streams of a session, from which on each may add few.
+/// Octets that wait to be sent on all streams of a mux, from which on each may add few.
 const UNSENT_OCTETS_MANY: usize = 2 << 20;
 /// Octets of one frame, so that streams take turns.
 const FRAME_OCTETS_MAX: usize = 16_384;
 
 /// How far the opening of a stream has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Opening {
+enum OpenPhase {
     /// Ours; the peer has not heard of it.
     Unsaid,
     /// The peer's; we owe the answer.
@@ -36,7 +36,7 @@ enum Opening {
 
 /// How far our half has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Sending {
+enum SendPhase {
     Open,
     /// Finished once everything has been sent.
     Finishing,
@@ -54,7 +54,7 @@ enum Reset {
 
 /// What becomes of a stream that nobody holds any more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Released {
+pub(super) enum ReleaseAction {
     /// Nothing is left to do.
     Gone,
     /// The peer is to be told that it is void.
@@ -63,7 +63,7 @@ pub(super) enum Released {
     Abandoned,
 }
 
-/// Counts of the octets of all streams of a session.
+/// Counts of the octets of all streams of a mux.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tallies {
     /// Octets that nobody has read.
@@ -89,8 +89,8 @@ pub(super) struct Entry {
     writer: Option<Waker>,
     /// Tells that the stream is void; made for who asks.
     broken: Option<CancellationToken>,
-    opening: Opening,
-    sending: Sending,
+    opening: OpenPhase,
+    sending: SendPhase,
     reset: Reset,
     /// The peer sends no more.
     peer_finished: bool,
@@ -101,7 +101,7 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    fn new(opening: Opening, tallies: &Tallies) -> Self {
+    fn new(opening: OpenPhase, tallies: &Tallies) -> Self {
         Self {
             received: Octets::new(tallies.received.clone()),
             unsent: Octets::new(tallies.unsent.clone()),
@@ -112,7 +112,7 @@ impl Entry {
             writer: None,
             broken: None,
             opening,
-            sending: Sending::Open,
+            sending: SendPhase::Open,
             reset: Reset::No,
             peer_finished: false,
             held: true,
@@ -122,12 +122,12 @@ impl Entry {
 
     /// A stream of ours, of which the peer hears with the first octets.
     pub(super) fn ours(tallies: &Tallies) -> Self {
-        Self::new(Opening::Unsaid, tallies)
+        Self::new(OpenPhase::Unsaid, tallies)
     }
 
     /// A stream that the peer has opened.
     pub(super) fn of_peer(tallies: &Tallies) -> Self {
-        Self::new(Opening::Unanswered, tallies)
+        Self::new(OpenPhase::Unanswered, tallies)
     }
 
     /// Whether somebody has the stream.
@@ -146,10 +146,10 @@ impl Entry {
             Reset::Due => true,
             Reset::Done => false,
             Reset::No => {
-                self.opening == Opening::Unanswered
+                self.opening == OpenPhase::Unanswered
                     || self.owes_window()
                     || (!self.unsent.is_empty() && self.window > 0)
-                    || (self.unsent.is_empty() && self.sending == Sending::Finishing)
+                    || (self.unsent.is_empty() && self.sending == SendPhase::Finishing)
             }
         }
     }
@@ -225,7 +225,7 @@ impl Entry {
     pub(super) fn finish_peer(&mut self, wakes: &mut Wakes) -> bool {
         self.peer_finished = true;
         wakes.wake(&mut self.reader);
-        !self.held && self.sending == Sending::Finished && self.reset != Reset::Due
+        !self.held && self.sending == SendPhase::Finished && self.reset != Reset::Due
     }
 
     /// The peer has reset the stream. Whether nothing is left of it.
@@ -234,7 +234,7 @@ impl Entry {
         !self.held
     }
 
-    /// The session has ended. What was received can still be read.
+    /// The mux has ended. What was received can still be read.
     pub(super) fn end(&mut self, wakes: &mut Wakes) {
         self.unsent.clear();
         self.wake_all(wakes);
@@ -308,7 +308,7 @@ impl Entry {
                 "session shutdown",
             ));
         }
-        if self.sending != Sending::Open {
+        if self.sending != SendPhase::Open {
             return Err(io::ErrorKind::BrokenPipe.into());
         }
         Ok(())
@@ -316,7 +316,7 @@ impl Entry {
 
     /// Waits until everything has been given to the connection.
     pub(super) fn poll_flush(&mut self, cx: &Context<'_>, ended: bool) -> Poll<io::Result<()>> {
-        if self.sending == Sending::Finished {
+        if self.sending == SendPhase::Finished {
             return Poll::Ready(Ok(()));
         }
         if self.reset != Reset::No || ended {
@@ -332,31 +332,31 @@ impl Entry {
     /// Finishes our half; waits until the peer is being told.
     pub(super) fn poll_shutdown(&mut self, cx: &Context<'_>, ended: bool) -> Poll<io::Result<()>> {
         match self.sending {
-            Sending::Finished => return Poll::Ready(Ok(())),
-            Sending::Open => {
+            SendPhase::Finished => return Poll::Ready(Ok(())),
+            SendPhase::Open => {
                 if let Err(error) = self.check_writable(ended) {
                     return Poll::Ready(Err(error));
                 }
-                if self.opening == Opening::Unsaid && self.unsent.is_empty() {
+                if self.opening == OpenPhase::Unsaid && self.unsent.is_empty() {
                     // The peer has not heard of it and need not: servers of the reference do not
                     // bear streams without octets.
-                    self.sending = Sending::Finished;
+                    self.sending = SendPhase::Finished;
                     self.peer_finished = true;
                     return Poll::Ready(Ok(()));
                 }
-                self.sending = Sending::Finishing;
+                self.sending = SendPhase::Finishing;
             }
-            Sending::Finishing if self.reset != Reset::No || ended => {
+            SendPhase::Finishing if self.reset != Reset::No || ended => {
                 let kind = io::ErrorKind::ConnectionReset;
                 return Poll::Ready(Err(kind.into()));
             }
-            Sending::Finishing => {}
+            SendPhase::Finishing => {}
         }
         park(&mut self.writer, cx);
         Poll::Pending
     }
 
-    /// Cancelled once the stream is void, its session has ended, or nobody has it.
+    /// Cancelled once the stream is void, its mux has ended, or nobody has it.
     pub(super) fn broken(&mut self, ended: bool) -> CancellationToken {
         if ended || self.reset != Reset::No {
             let token = CancellationToken::new();
@@ -367,25 +367,25 @@ impl Entry {
     }
 
     /// Nobody has the stream any more.
-    pub(super) fn release(&mut self, wakes: &mut Wakes) -> Released {
+    pub(super) fn release(&mut self, wakes: &mut Wakes) -> ReleaseAction {
         self.held = false;
-        let finished = self.sending == Sending::Finished;
+        let finished = self.sending == SendPhase::Finished;
         match self.reset {
-            Reset::Due => return Released::Reset,
-            Reset::Done => return Released::Gone,
+            Reset::Due => return ReleaseAction::Reset,
+            Reset::Done => return ReleaseAction::Gone,
             Reset::No => {}
         }
         self.wake_all(wakes);
-        if self.opening == Opening::Unsaid || (finished && self.peer_finished) {
-            return Released::Gone;
+        if self.opening == OpenPhase::Unsaid || (finished && self.peer_finished) {
+            return ReleaseAction::Gone;
         }
         if finished && self.credit > 0 {
             // A reset could overtake the peer's reading of what we have sent last.
             self.received.clear();
-            return Released::Abandoned;
+            return ReleaseAction::Abandoned;
         }
         self.void(Reset::Due, wakes);
-        Released::Reset
+        ReleaseAction::Reset
     }
 
     /// Gives up waiting for the peer to finish.
@@ -402,7 +402,7 @@ impl Entry {
         match self.reset {
             Reset::Due => {
                 self.reset = Reset::Done;
-                if self.opening != Opening::Unsaid {
+                if self.opening != OpenPhase::Unsaid {
                     write_update(stream, Flags::RST, 0, out);
                 }
                 return !self.held;
@@ -412,8 +412,8 @@ impl Entry {
         }
         self.fill_window(stream, out);
         self.fill_data(stream, out, wakes);
-        if self.sending == Sending::Finishing && self.unsent.is_empty() {
-            self.sending = Sending::Finished;
+        if self.sending == SendPhase::Finishing && self.unsent.is_empty() {
+            self.sending = SendPhase::Finished;
             write_update(stream, Flags::FIN, 0, out);
             wakes.wake(&mut self.writer);
         }
@@ -422,8 +422,8 @@ impl Entry {
 
     /// Takes the stream, and allows what was read.
     fn fill_window(&mut self, stream: u32, out: &mut Vec<u8>) {
-        if self.opening == Opening::Unanswered {
-            self.opening = Opening::Said;
+        if self.opening == OpenPhase::Unanswered {
+            self.opening = OpenPhase::Said;
             write_update(stream, Flags::ACK, 0, out);
         }
         if self.owes_window() {
@@ -443,8 +443,8 @@ impl Entry {
             return;
         }
         let flags = match self.opening {
-            Opening::Unsaid => Flags::SYN,
-            Opening::Unanswered | Opening::Said => Flags::NONE,
+            OpenPhase::Unsaid => Flags::SYN,
+            OpenPhase::Unanswered | OpenPhase::Said => Flags::NONE,
         };
         let header = Header {
             kind: Kind::Data,
@@ -453,7 +453,7 @@ impl Entry {
             length,
         };
         header.write(out);
-        self.opening = Opening::Said;
+        self.opening = OpenPhase::Said;
         self.window = self.window.saturating_sub(length);
         self.unsent.take(octets, |part| out.extend_from_slice(part));
         wakes.wake(&mut self.writer);

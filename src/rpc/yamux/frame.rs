@@ -8,7 +8,7 @@ pub(super) const HEADER_OCTETS: usize = 12;
 /// The only version of the protocol.
 const VERSION: u8 = 0;
 
-/// How the peer broke the protocol. Its session ends.
+/// How the peer broke the protocol. Its mux ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Violation(pub(super) &'static str);
 
@@ -52,7 +52,7 @@ impl Flags {
 pub(super) struct Header {
     pub(super) kind: Kind,
     pub(super) flags: Flags,
-    /// Stream; 0 is the session.
+    /// Stream; 0 is the mux.
     pub(super) stream: u32,
     /// By kind: octets, octets, a token, a reason.
     pub(super) length: u32,

@@ -1,12 +1,12 @@
 //! Many streams over one connection: yamux, version 0.
 //!
 //! `frame` is the header, `receive` takes what comes apart, `state` and `entry` are the protocol of a
-//! session and of one of its streams, both without I/O. `driver` owns the connection, `shared` is
-//! between it and the [`Stream`]s, which users of a session hold. Source: `spec.md` of the yamux
+//! mux and of one of its streams, both without I/O. `driver` owns the connection, `shared` is
+//! between it and the [`Stream`]s, which users of a mux hold. Source: `spec.md` of the yamux
 //! protocol, and what agents were seen to do where it leaves a choice.
 //!
 //! **Invariant**: a stream holds at most one window of octets that nobody has read, and all streams of
-//! a session hold a bounded number together.
+//! a mux hold a bounded number together.
 //! **Invariant**: a stream that nobody reads or writes does not hold up the others.
 //! **Invariant**: every stream that the peer opens is answered at once: agents count those that are
 //! not, and open only so many.
@@ -42,7 +42,7 @@ pub use self::stream::Stream;
 /// Octets that each side may send on a stream before the other has read some.
 pub const WINDOW: u32 = 262_144;
 
-/// Bounds of a session.
+/// Bounds of a mux.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// Streams that the peer may have open; one more is reset.
@@ -55,12 +55,12 @@ pub struct Settings {
     /// Silence of the peer after which it is pinged. Default 30 s.
     pub ping_interval: Duration,
     /// Longest wait for the answer to a ping, or for any other sign of life, and for the peer to
-    /// take octets; the session ends then. Default 10 s.
+    /// take octets; the mux ends then. Default 10 s.
     pub answer_timeout: Duration,
 }
 
 impl Settings {
-    /// The state of a session within these bounds.
+    /// The state of a mux within these bounds.
     fn bound(&self, state: State) -> State {
         state.with_unread_max(self.unread_octets_max, self.overflows.clone())
     }
@@ -78,9 +78,9 @@ impl Default for Settings {
     }
 }
 
-/// Why a session ended.
+/// Why a mux ended.
 #[derive(Debug, thiserror::Error)]
-pub enum SessionEnd {
+pub enum MuxEnd {
     /// The peer closed the connection: how agents end it.
     #[error("closed by the peer")]
     Closed,
@@ -95,13 +95,13 @@ pub enum SessionEnd {
     Io(#[from] io::Error),
 }
 
-/// Runs the accepting side of a session until it ends: gives each stream that the peer opens to
-/// `accept`, which must not block. Dropping the future ends the session and its streams.
+/// Runs the accepting side of a mux until it ends: gives each stream that the peer opens to
+/// `accept`, which must not block. Dropping the future ends the mux and its streams.
 pub async fn serve<C>(
     connection: C,
     settings: Settings,
     accept: impl FnMut(Stream) + Send,
-) -> SessionEnd
+) -> MuxEnd
 where
     C: AsyncRead + AsyncWrite + Send + Unpin,
 {

@@ -17,7 +17,7 @@ impl Tally {
         self.0.load(Ordering::Relaxed)
     }
 
-    // Only the state of one session counts here, under its lock, so that no order is needed.
+    // Only the state of one mux counts here, under its lock, so that no order is needed.
     fn add(&self, octets: usize) {
         self.0.fetch_add(octets, Ordering::Relaxed);
     }

@@ -1,4 +1,4 @@
-//! The side of a session that opens streams.
+//! The side of a mux that opens streams.
 
 use std::io;
 use std::sync::Arc;
@@ -11,21 +11,21 @@ use super::state::{Side, State};
 use super::{Settings, Stream};
 use crate::task::Tasks;
 
-/// Opens streams on a session; clones share it. The session ends with the last of them and of its
+/// Opens streams on a mux; clones share it. The mux ends with the last of them and of its
 /// streams.
 #[derive(Clone, Debug)]
 pub struct Opener {
-    held: Arc<Held>,
+    held: Arc<OpenerState>,
 }
 
 /// What the clones of an opener share.
 #[derive(Debug)]
-struct Held {
+struct OpenerState {
     shared: Arc<Shared>,
 }
 
 impl Opener {
-    /// Starts the opening side of a session. Streams that the peer opens are reset.
+    /// Starts the opening side of a mux. Streams that the peer opens are reset.
     pub fn start<C>(connection: C, settings: Settings, tasks: &Tasks) -> Self
     where
         C: AsyncRead + AsyncWrite + Send + Unpin + 'static,
@@ -37,15 +37,15 @@ impl Opener {
             tracing::debug!(%end, "session with a server ended");
         });
         Self {
-            held: Arc::new(Held { shared }),
+            held: Arc::new(OpenerState { shared }),
         }
     }
 
     /// A new stream. Nothing is sent for it before its first octets are.
     ///
     /// # Errors
-    /// The session has ended, the peer takes no more streams, or all numbers were used; another
-    /// session is needed.
+    /// The mux has ended, the peer takes no more streams, or all numbers were used; another
+    /// mux is needed.
     pub fn open(&self) -> io::Result<Stream> {
         let shared = &self.held.shared;
         let number = shared.with(State::open)?;
@@ -53,13 +53,13 @@ impl Opener {
     }
 
     /// Whether no more streams can be opened. Those that are open may still work, unless the
-    /// session has ended.
+    /// mux has ended.
     pub fn is_closed(&self) -> bool {
         self.held.shared.with(|state| state.is_closed())
     }
 }
 
-impl Drop for Held {
+impl Drop for OpenerState {
     fn drop(&mut self) {
         self.shared.with(State::release_openers);
     }

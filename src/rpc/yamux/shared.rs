@@ -1,4 +1,4 @@
-//! What the driver of a session and its streams share: the state, and who is to be woken.
+//! What the driver of a mux and its streams share: the state, and who is to be woken.
 //!
 //! **Invariant**: nobody is woken, and nothing of others is called, while the state is locked.
 
@@ -38,11 +38,11 @@ impl Wakes {
     }
 }
 
-/// The state of a session, locked for short.
+/// The state of a mux, locked for short.
 pub(super) struct Shared(Mutex<State>);
 
 impl Shared {
-    /// A session in this state.
+    /// A mux in this state.
     pub(super) fn new(state: State) -> Self {
         Self(Mutex::new(state))
     }

@@ -1,6 +1,6 @@
-//! One stream of a session, as its holder sees it.
+//! One stream of a mux, as its holder sees it.
 //!
-//! **Invariant**: a stream has no task of its own; what it holds is in the state of its session.
+//! **Invariant**: a stream has no task of its own; what it holds is in the state of its mux.
 
 use std::io;
 use std::pin::Pin;
@@ -28,7 +28,7 @@ impl Stream {
         Self { shared, number }
     }
 
-    /// Ends when the stream is of no use any more: it was reset or dropped, or its session has
+    /// Ends when the stream is of no use any more: it was reset or dropped, or its mux has
     /// ended. Not when the peer has only finished sending. Cancel-safe.
     pub fn broken(&self) -> impl Future<Output = ()> + Send + use<> {
         let token = self.shared.with(|state| state.broken(self.number));

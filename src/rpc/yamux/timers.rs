@@ -1,4 +1,4 @@
-//! When a session asks whether its peer lives, and when it has waited long enough.
+//! When a mux asks whether its peer lives, and when it has waited long enough.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -23,7 +23,7 @@ pub(super) enum Due {
     Silent,
 }
 
-/// The timers of a session: one of the runtime's serves them all.
+/// The timers of a mux: one of the runtime's serves them all.
 #[derive(Debug)]
 pub(super) struct Timers {
     settings: Settings,

@@ -48,7 +48,7 @@ enum NodePlan {
 
 fn register(edit: &mut Edit<'_>, registration: Registration) -> Result<(), Stop> {
     let plan = plan(edit.state, &registration)?;
-    check_services(edit.state, &plan, &registration)?;
+    validate_services(edit.state, &plan, &registration)?;
     let Registration {
         node,
         service,
@@ -116,7 +116,7 @@ fn plan(state: &Catalog, registration: &Registration) -> Result<NodePlan, Refusa
     let by_id = node.id.and_then(|id| state.node_by_id(id));
     let elsewhere = by_id.filter(|entry| entry.node.name != node.name);
     if let Some(owner) = by_name {
-        check_owner(owner, &node.name, node.id, elsewhere.is_some())?;
+        validate_owner(owner, &node.name, node.id, elsewhere.is_some())?;
     }
     Ok(match elsewhere.or(by_name) {
         None => NodePlan::Add,
@@ -128,7 +128,7 @@ fn plan(state: &Catalog, registration: &Registration) -> Result<NodePlan, Refusa
 /// Whether the machine with this id may write what belongs to `node`.
 fn own(state: &Catalog, node: &NodeName, id: NodeId) -> Result<(), Stop> {
     if let Some(owner) = state.nodes.get(node) {
-        check_owner(owner, node, Some(id), false)?;
+        validate_owner(owner, node, Some(id), false)?;
     }
     Ok(())
 }
@@ -137,13 +137,13 @@ impl Catalog {
     /// Whether the name of `node` belongs to another machine, which is alive.
     pub fn is_taken(&self, node: &NodeName, id: Option<NodeId>) -> bool {
         let owner = self.nodes.get(node);
-        owner.is_some_and(|owner| check_owner(owner, node, id, false).is_err())
+        owner.is_some_and(|owner| validate_owner(owner, node, id, false).is_err())
     }
 }
 
 /// Whether the machine with this id may have the name of `owner`: from itself, from a node that
 /// never had an id (but not by renaming), or from one whose agent is dead.
-fn check_owner(
+fn validate_owner(
     owner: &NodeEntry,
     name: &NodeName,
     id: Option<NodeId>,
@@ -168,7 +168,7 @@ fn is_dead(entry: &NodeEntry) -> bool {
 }
 
 /// Whether each check's service is there, or comes with the same registration.
-fn check_services(
+fn validate_services(
     state: &Catalog,
     plan: &NodePlan,
     registration: &Registration,

@@ -16,9 +16,9 @@ use crate::types::{
     Address, Check, CheckId, Index, Meta, Node, NodeName, Service, ServiceId, ServiceName, Weights,
 };
 
-use super::keyed::{ByCheckId, ById, ByOwner, Counted};
+use super::keyed::{ByCheckId, ById, ByOwner, Multiset};
 use super::state::{Catalog, CheckEntry, Instance, NodeEntry, ServiceEntry, Tables};
-use super::view::{NodeView, Standing};
+use super::view::{CheckSummary, NodeView};
 
 /// What all rows of a fragment may weigh together: an entry counts [`ENTRY_WEIGHT`], each of its
 /// tags and pairs 1. Some 400,000 entries, which take a few hundred megabytes.
@@ -222,7 +222,7 @@ impl NodeRow {
             checks_index: index,
             instances,
             checks,
-            standing: Standing::of(own_checks.iter().map(|ByCheckId(check)| check)),
+            standing: CheckSummary::of(own_checks.iter().map(|ByCheckId(check)| check)),
             doubted: self.doubted,
             own_checks,
             view: Arc::new(NodeView::new(&node)),
@@ -275,7 +275,7 @@ fn of_service(name: &ServiceName, index: Index) -> ServiceEntry {
         checks_index: index,
         health_index: index,
         instances: OrdSet::new(),
-        tags: Counted::default(),
+        tags: Multiset::default(),
         slot: Arc::default(),
     }
 }

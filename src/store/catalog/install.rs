@@ -11,7 +11,7 @@ use std::sync::Arc;
 use super::edit::Changes;
 use super::pace::Pace;
 use super::state::{Catalog, Instance, NodeEntry};
-use super::view::Standing;
+use super::view::CheckSummary;
 
 /// Makes `new` the successor of `old`, which is published: with its slots, and its views where they
 /// would be the same. What DNS may see differently.
@@ -117,5 +117,5 @@ fn is_same(left: &Instance, right: &Instance) -> bool {
     one.id.same_spelling(&other.id)
         && one.name.same_spelling(&other.name)
         && one == other
-        && Standing::of(&left.checks) == Standing::of(&right.checks)
+        && CheckSummary::of(&left.checks) == CheckSummary::of(&right.checks)
 }

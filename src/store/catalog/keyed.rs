@@ -71,12 +71,12 @@ impl Borrow<CheckId> for ByCheckId {
 
 /// Who has an IP address; in order of address, then owner.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Addressed<T> {
+pub(super) struct AddressEntry<T> {
     ip: [u8; 16],
     owner: Option<T>,
 }
 
-impl<T> Addressed<T> {
+impl<T> AddressEntry<T> {
     /// `owner` has `ip`.
     pub(super) fn new(ip: IpAddr, owner: T) -> Self {
         let owner = Some(owner);
@@ -90,8 +90,8 @@ impl<T> Addressed<T> {
 }
 
 /// Stands before all owners of `ip`.
-pub(super) fn first<T>(ip: IpAddr) -> Addressed<T> {
-    Addressed {
+pub(super) fn first<T>(ip: IpAddr) -> AddressEntry<T> {
+    AddressEntry {
         ip: octets(ip),
         owner: None,
     }
@@ -139,9 +139,9 @@ impl<I: Iterator> Iterator for Rounds<I> {
 
 /// A multiset: how often each key is held. Keys that are held no more are gone.
 #[derive(Clone, Debug)]
-pub(super) struct Counted<K: Ord>(OrdMap<K, u32>);
+pub(super) struct Multiset<K: Ord>(OrdMap<K, u32>);
 
-impl<K: Ord + Clone> Counted<K> {
+impl<K: Ord + Clone> Multiset<K> {
     /// Holds `key` once more. Whether it is new.
     pub(super) fn add(&mut self, key: K) -> bool {
         self.add_times(key, 1)
@@ -200,7 +200,7 @@ impl<K: Ord + Clone> Counted<K> {
     }
 }
 
-impl<K: Ord> Default for Counted<K> {
+impl<K: Ord> Default for Multiset<K> {
     fn default() -> Self {
         Self(OrdMap::default())
     }
@@ -224,7 +224,7 @@ mod tests {
     #[test]
     fn sorted_keys_are_counted_as_they_would_be_one_by_one() {
         let keys = [1, 1, 2, 5, 5, 5, 9].map(|number| number.to_string());
-        let mut counted = Counted::of_sorted(keys.to_vec());
+        let mut counted = Multiset::of_sorted(keys.to_vec());
         assert!(counted.keys().eq(["1", "2", "5", "9"]));
         for key in &keys {
             let rest = counted.0.get(key).copied();

@@ -2,7 +2,7 @@
 
 use crate::types::{NodeName, ServiceName};
 
-/// What a blocking read can see, and so what wakes it. Each key has an index:
+/// What a long poll can see, and so what wakes it. Each key has an index:
 /// [`Catalog::index_of`](super::Catalog::index_of).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum WatchKey {

@@ -19,10 +19,10 @@ use crate::types::{
 
 use super::edit::{is_same_check, is_same_service};
 use super::index::Slot;
-use super::keyed::{Addressed, ByCheckId, ById, ByOwner, Counted, first};
+use super::keyed::{AddressEntry, ByCheckId, ById, ByOwner, Multiset, first};
 use super::keys::WatchKey;
 use super::tally::Tally;
-use super::view::{NodeView, ServiceView, Standing};
+use super::view::{CheckSummary, NodeView, ServiceView};
 
 /// A whole catalog at one index.
 #[derive(Clone, Debug, Default)]
@@ -33,11 +33,11 @@ pub struct Catalog {
     pub(super) ids: OrdMap<NodeId, NodeName>,
     pub(super) services: OrdMap<ServiceName, Arc<ServiceEntry>>,
     /// Nodes by address.
-    pub(super) node_addresses: OrdSet<Addressed<NodeName>>,
+    pub(super) node_addresses: OrdSet<AddressEntry<NodeName>>,
     /// Services by the instances' own addresses.
-    pub(super) service_addresses: Counted<Addressed<ServiceName>>,
+    pub(super) service_addresses: Multiset<AddressEntry<ServiceName>>,
     /// Tags in use, in ASCII lower case: how many spellings in how many services.
-    pub(super) tags: Counted<Arc<str>>,
+    pub(super) tags: Multiset<Arc<str>>,
     /// Names of nodes that have dots, in ASCII lower case and reversed, so that those with an equal
     /// end stand side by side.
     pub(super) dotted_nodes: OrdSet<Box<[u8]>>,
@@ -74,7 +74,7 @@ pub struct NodeEntry {
     /// The node's own checks.
     pub(super) own_checks: OrdSet<ByCheckId>,
     /// What the node's own checks say together.
-    pub(super) standing: Standing,
+    pub(super) standing: CheckSummary,
     /// Whether nobody can reach its agent just now, though nobody has declared it dead. Its instances
     /// are answered only where a service has no others.
     pub doubted: bool,
@@ -156,7 +156,7 @@ pub struct ServiceEntry {
     pub(super) health_index: Index,
     pub(super) instances: OrdSet<ByOwner>,
     /// Tags in registered spelling: on how many instances.
-    pub(super) tags: Counted<Arc<str>>,
+    pub(super) tags: Multiset<Arc<str>>,
     pub(super) slot: Arc<Slot<ServiceView>>,
 }
 

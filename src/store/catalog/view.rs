@@ -107,7 +107,7 @@ const TAG_OCTETS_MAX: usize = 253;
 
 /// What checks say together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Standing {
+pub(super) struct CheckSummary {
     worst: Status,
     maintenance: bool,
 }
@@ -255,7 +255,7 @@ fn v6_of(address: &Address) -> Option<Ipv6Addr> {
     }
 }
 
-impl Standing {
+impl CheckSummary {
     /// Nothing is wrong.
     const GOOD: Self = Self {
         worst: Status::Passing,
@@ -280,7 +280,7 @@ impl Standing {
     }
 }
 
-impl Default for Standing {
+impl Default for CheckSummary {
     fn default() -> Self {
         Self::GOOD
     }
@@ -291,7 +291,7 @@ impl Default for Standing {
 /// # Errors
 /// Why it is in no answer.
 pub fn eligibility(node: &NodeEntry, instance: &Instance) -> Eligibility {
-    let standing = node.standing.and(Standing::of(&instance.checks));
+    let standing = node.standing.and(CheckSummary::of(&instance.checks));
     match standing.worst {
         _ if standing.maintenance => Err(Exclusion::Maintenance),
         Status::Critical => Err(Exclusion::Critical),

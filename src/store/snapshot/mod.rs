@@ -19,7 +19,7 @@ use self::error::SHORT;
 pub use self::error::SnapshotError;
 use super::State;
 use super::change::Broken;
-use super::first_sections::{self, Decoding, Entry, Reading};
+use super::first_sections::{self, Entry, EntryDecoder, StateBuilder};
 use super::stored::Decoder;
 
 /// Lowest number of a table with a section of its own.
@@ -60,7 +60,7 @@ pub fn read(input: &mut (impl io::Read + Send)) -> Result<State, SnapshotError> 
                 decode(from, |portion| entries.send(portion).is_ok())
             })
             .ok()?;
-        let mut reading = Reading::default();
+        let mut reading = StateBuilder::default();
         let read = queue
             .iter()
             .flatten()
@@ -79,7 +79,7 @@ pub fn read(input: &mut (impl io::Read + Send)) -> Result<State, SnapshotError> 
 
 /// Reads a state without a second thread.
 pub(super) fn read_alone(input: &mut impl io::Read) -> Result<State, SnapshotError> {
-    let mut reading = Reading::default();
+    let mut reading = StateBuilder::default();
     let mut read = Ok(());
     let decoded = decode(input, |portion| {
         read = portion
@@ -100,7 +100,7 @@ fn decode(
     mut hand_on: impl FnMut(Vec<Entry>) -> bool,
 ) -> Result<State, SnapshotError> {
     let mut chunks = ChunkReader::start(input)?;
-    let mut decoding = Decoding::default();
+    let mut decoding = EntryDecoder::default();
     let mut pending = Vec::new();
     let (mut section, mut later) = (0, State::default());
     loop {

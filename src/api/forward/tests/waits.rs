@@ -9,7 +9,7 @@ use super::*;
 use crate::api::wire::{
     CheckServiceNodesReply, Decode as _, QueryMeta, ServiceRequest, decode, encode,
 };
-use crate::rpc::{self, Answered, Call, Handlers, Listener, Pending, Service};
+use crate::rpc::{self, BoxFuture, Call, CallResult, Handlers, Listener, Service};
 
 const WAIT: Duration = Duration::from_secs(60);
 
@@ -20,7 +20,7 @@ struct Noting {
 }
 
 impl Service for Noting {
-    fn call<'a>(&'a self, call: Call<'a>) -> Pending<'a, Answered> {
+    fn call<'a>(&'a self, call: Call<'a>) -> BoxFuture<'a, CallResult> {
         let request = ServiceRequest::read(&mut Reader::new(call.body)).unwrap();
         let wait = request.options.max_query_time;
         self.waits.send_modify(|waits| waits.push(wait));
@@ -38,7 +38,7 @@ impl Service for Noting {
         })
     }
 
-    fn snapshot<'a>(&'a self, _: &'a [u8]) -> Pending<'a, Vec<u8>> {
+    fn snapshot<'a>(&'a self, _: &'a [u8]) -> BoxFuture<'a, Vec<u8>> {
         Box::pin(std::future::ready(Vec::new()))
     }
 }

@@ -14,7 +14,7 @@
 //! Features that are off answer as those of the reference do when they are off, and the stream goes
 //! on; agents then do without them. Methods that cannot be found end their stream, as agents expect.
 //! There are no prepared queries, so that none of them is found; a list of them is refused all the
-//! same, because a blocking read of a list that never changes would look like a feature.
+//! same, because a long poll of a list that never changes would look like a feature.
 //!
 //! No answer waits for anything.
 
@@ -22,7 +22,7 @@ use crate::api::MethodError;
 use crate::api::rpc::{Method, Methods};
 use crate::api::wire::{Decode, SnapshotReply, SnapshotRequest, Text, encode};
 use crate::msgpack::Reader;
-use crate::rpc::{Answered, Fault};
+use crate::rpc::{CallResult, Fault};
 
 /// Characters of a method's name that an error shows.
 const SHOWN_MAX: usize = 128;
@@ -31,7 +31,7 @@ const SHOWN_MAX: usize = 128;
 const GROUPS_OFF: [&str; 2] = ["ConnectCA", "PreparedQuery"];
 
 /// The answer to a method that is not in the table.
-pub(super) fn answer(method: &str, list: &[Method]) -> Answered {
+pub(super) fn answer(method: &str, list: &[Method]) -> CallResult {
     Err(fault(method, list))
 }
 

@@ -63,7 +63,7 @@ impl LocationDraft {
     ///
     /// # Errors
     /// [`LocationError`].
-    pub(crate) fn check(self) -> Result<(Option<Datacenter>, Location), LocationError> {
+    pub(crate) fn validate(self) -> Result<(Option<Datacenter>, Location), LocationError> {
         let named = Some(self.datacenter).filter(|name| !name.is_empty());
         let datacenter = named.map(|name| name.parse()).transpose();
         let datacenter = datacenter.map_err(|_| LocationError::NoPathToDatacenter)?;
@@ -110,14 +110,14 @@ mod tests {
 
     #[test]
     fn a_location_names_its_node_and_perhaps_its_datacenter() {
-        let (datacenter, location) = draft().check().unwrap();
+        let (datacenter, location) = draft().validate().unwrap();
         assert_eq!(datacenter, Some("dc1".parse().unwrap()));
         assert_eq!(location.node.as_str(), "n1");
         let unnamed = LocationDraft {
             datacenter: String::new(),
             ..draft()
         };
-        assert_eq!(unnamed.check().unwrap().0, None);
+        assert_eq!(unnamed.validate().unwrap().0, None);
     }
 
     #[test]
@@ -126,30 +126,30 @@ mod tests {
             node: String::new(),
             ..draft()
         };
-        assert_eq!(nobody.check(), Err(LocationError::NoNode));
+        assert_eq!(nobody.validate(), Err(LocationError::NoNode));
         let elsewhere = LocationDraft {
             datacenter: "a.b".to_owned(),
             ..draft()
         };
-        assert_eq!(elsewhere.check(), Err(LocationError::NoPathToDatacenter));
+        assert_eq!(elsewhere.validate(), Err(LocationError::NoPathToDatacenter));
         let segment = LocationDraft {
             segment: "x".repeat(100),
             ..draft()
         };
         let shown = "x".repeat(SHOWN_MAX);
         assert_eq!(
-            segment.check(),
+            segment.validate(),
             Err(LocationError::Segment { segment: shown })
         );
         let without = LocationDraft {
             coordinate: None,
             ..draft()
         };
-        assert_eq!(without.check(), Err(LocationError::NoCoordinate));
+        assert_eq!(without.validate(), Err(LocationError::NoCoordinate));
         let dimensions = CoordinateError::Dimensions;
         for count in [0, Coordinate::DIMENSIONS - 1, Coordinate::DIMENSIONS + 1] {
             let other = with_numbers(|numbers| numbers.vector = vec![0.0; count]);
-            assert_eq!(other.check(), Err(dimensions.into()), "{count}");
+            assert_eq!(other.validate(), Err(dimensions.into()), "{count}");
         }
     }
 
@@ -162,7 +162,7 @@ mod tests {
                 with_numbers(|numbers| numbers.adjustment = bad),
                 with_numbers(|numbers| numbers.height = bad),
             ] {
-                assert_eq!(draft.check(), Err(CoordinateError::Numbers.into()));
+                assert_eq!(draft.validate(), Err(CoordinateError::Numbers.into()));
             }
         }
     }

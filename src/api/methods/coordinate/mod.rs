@@ -109,7 +109,7 @@ impl Write for Update {
     type Reply = ();
 
     fn new(request: CoordinateUpdate<'_>) -> Result<Self, MethodError> {
-        let (_, location) = draft(request).check().map_err(MethodError::invalid)?;
+        let (_, location) = draft(request).validate().map_err(MethodError::invalid)?;
         Ok(Self(location))
     }
 

@@ -11,12 +11,12 @@ use crate::api::wire::{
     self, CheckServiceNode, DatacenterRequest, EventFireRequest, KeyringReply, KeyringRequest,
     KeyringResponse, Map, NodeRequest, QueryMeta, ServiceDumpRequest, Text, encode,
 };
-use crate::api::{KeyAsking, PoolKeys, event};
+use crate::api::{KeyQueryOptions, PoolKeys, event};
 use crate::api::{MethodError, Resource, Right};
 use crate::filter::{HealthRow, NodeRow, RowKind};
 use crate::gossip::keyring::Key;
 use crate::gossip::serf::KeyOperation;
-use crate::rpc::{Answered, Call, Fault};
+use crate::rpc::{Call, CallResult, Fault};
 use crate::store::Scope;
 use crate::store::State;
 use crate::store::catalog::{NodeEntry, WatchKey};
@@ -34,7 +34,7 @@ const SHOWN_MAX: usize = 64;
 ///
 /// # Errors
 /// It has no name, or is too long; nobody was told.
-pub(super) async fn event_fire(methods: &Methods, call: Call<'_>) -> Answered {
+pub(super) async fn event_fire(methods: &Methods, call: Call<'_>) -> CallResult {
     let request: EventFireRequest<'_> = decode(call)?;
     let context = methods.context(call)?;
     methods
@@ -200,7 +200,7 @@ fn dump<'a>(
 ///
 /// # Errors
 /// A caller without a verified certificate, an unknown operation, no key, too large a relay factor, or a change of the LAN pool only.
-pub(super) async fn keyring_operation(methods: &Methods, call: Call<'_>) -> Answered {
+pub(super) async fn keyring_operation(methods: &Methods, call: Call<'_>) -> CallResult {
     if !call.verified {
         return Err(refused(UNVERIFIED));
     }
@@ -221,7 +221,7 @@ pub(super) async fn keyring_operation(methods: &Methods, call: Call<'_>) -> Answ
     };
     methods.api.authorize(&context, &[right])?;
     let lan_only = request.local_only || request.forwarded;
-    let asking = KeyAsking::new(request.relay_factor, lan_only).map_err(refused)?;
+    let asking = KeyQueryOptions::new(request.relay_factor, lan_only).map_err(refused)?;
     let (api, membership) = (&methods.api, &methods.membership);
     let answers = api.ask_keys(membership, &operation, asking).await;
     Ok(encode(&KeyringReply {

@@ -49,7 +49,7 @@ impl Write for Register {
             .as_ref()
             .is_some_and(NodeService::is_in_mesh);
         let draft = request.into_draft().map_err(MethodError::invalid)?;
-        let (_, registration) = draft.check().map_err(MethodError::invalid)?;
+        let (_, registration) = draft.validate().map_err(MethodError::invalid)?;
         Ok(Self {
             by_agent: true,
             in_mesh,
@@ -121,7 +121,7 @@ impl Write for Deregister {
         let (_, what) = own
             .request
             .into_draft()
-            .check()
+            .validate()
             .map_err(MethodError::invalid)?;
         Ok(Self {
             what,

@@ -8,7 +8,7 @@ use crate::api::method::Lookup;
 use crate::api::rpc::{Methods, decode, token};
 use crate::api::server::Server;
 use crate::api::wire::{HeartbeatRequest, QueryMeta, RaftStats, encode};
-use crate::rpc::{Answered, Call};
+use crate::rpc::{Call, CallResult};
 use crate::store::catalog::WatchKey;
 use crate::types::{Consistency, Index, RequestContext, SERVERS_SERVICE};
 
@@ -74,7 +74,7 @@ impl Lookup for Stats {
 
 /// `Status.Heartbeat`: a stale long poll of the service `consul` without its rows. It also ends when
 /// this server knows no leader, so an agent may count itself fresh while the call waits.
-pub(super) async fn heartbeat(methods: &Methods, call: Call<'_>) -> Answered {
+pub(super) async fn heartbeat(methods: &Methods, call: Call<'_>) -> CallResult {
     let request: HeartbeatRequest = decode(call)?;
     let keys =
         [WatchKey::ServiceHealth(SERVERS_SERVICE.parse().map_err(MethodError::invalid)?).into()];

@@ -8,7 +8,7 @@ use crate::api::methods::METHODS;
 use crate::api::methods::fixture::Fixture;
 use crate::api::{Authorizer, Grants, Right, wire};
 use crate::msgpack::Writer;
-use crate::rpc::{Answered, Fault};
+use crate::rpc::{CallResult, Fault};
 use crate::store::Operation;
 use crate::store::coordinate::Location;
 use crate::types::Coordinate;
@@ -30,7 +30,7 @@ impl Grants for AllBut {
 }
 
 /// Calls with a request that is valid for every method, about the service `vault` on the node `safe`.
-async fn call(fixture: &Fixture, method: &str, token: &str, more: Value) -> Answered {
+async fn call(fixture: &Fixture, method: &str, token: &str, more: Value) -> CallResult {
     let mut request = json!({
         "Datacenter": "dc1", "Token": token, "Node": "safe", "Address": "10.0.0.1", "State": "any",
         "ServiceName": "vault", "Service": {"ID": "v", "Service": "vault"}, "Name": "safe",

@@ -34,16 +34,16 @@ pub(super) enum HoldError {
 
 /// The catalog, with what is known of where its parts came from.
 #[derive(Debug)]
-pub(super) struct Held {
+pub(super) struct ViewCatalog {
     writer: Writer,
     /// Services that are held, with the index of the picture.
     services: BTreeMap<ServiceName, Index>,
-    nodes: BTreeMap<NodeName, Told>,
+    nodes: BTreeMap<NodeName, NodeIndexes>,
 }
 
 /// How new what is held of a node is.
 #[derive(Clone, Copy, Debug, Default)]
-struct Told {
+struct NodeIndexes {
     node: Index,
     checks: Index,
     /// Whether the node itself is wanted, besides what runs on it.
@@ -52,15 +52,15 @@ struct Told {
 
 /// A new picture of a service on the way into the catalog.
 struct Change<'a> {
-    held: &'a Held,
+    held: &'a ViewCatalog,
     before: &'a Catalog,
     name: &'a ServiceName,
     index: Index,
     operations: Vec<Operation>,
-    told: BTreeMap<NodeName, Told>,
+    told: BTreeMap<NodeName, NodeIndexes>,
 }
 
-impl Held {
+impl ViewCatalog {
     /// Nothing yet.
     pub(super) fn new(writer: Writer) -> Self {
         Self {

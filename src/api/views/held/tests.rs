@@ -145,7 +145,7 @@ fn picture(state: &Catalog, name: &ServiceName) -> Catalog {
 struct World {
     servers: Writer,
     servers_reader: Reader,
-    held: Held,
+    held: ViewCatalog,
     reader: Reader,
     views: BTreeSet<ServiceName>,
     nodes: BTreeSet<NodeName>,
@@ -159,7 +159,7 @@ impl World {
         Self {
             servers,
             servers_reader,
-            held: Held::new(writer),
+            held: ViewCatalog::new(writer),
             reader,
             views: BTreeSet::new(),
             nodes: BTreeSet::new(),

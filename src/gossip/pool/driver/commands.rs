@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 
 use tokio::sync::oneshot;
 
-use super::{Driver, QUERIES_MAX, Waiting};
-use crate::gossip::pool::keys::Asked;
+use super::{Driver, OpenQuery, QUERIES_MAX};
+use crate::gossip::pool::keys::QueryAnswers;
 use crate::gossip::pool::shared::Command;
 use crate::gossip::serf::{Input, Outcome, Query, Serf, SerfError};
 use crate::gossip::swim::InputError;
@@ -125,7 +125,7 @@ impl Driver {
             return;
         };
         remote.set_dead(absent);
-        let answer = match protocol.check_exchange(&remote) {
+        let answer = match protocol.validate_exchange(&remote) {
             Err(SerfError::Exchange(InputError::Refused(refusal))) => {
                 self.shared.counts.refused();
                 let mut answer = Vec::new();
@@ -165,7 +165,7 @@ impl Driver {
         &mut self,
         protocol: &mut Serf,
         query: Query,
-        reply: oneshot::Sender<Result<Asked, SerfError>>,
+        reply: oneshot::Sender<Result<QueryAnswers, SerfError>>,
     ) {
         self.queries.retain(|_, waiting| !waiting.reply.is_closed());
         if self.queries.len() >= QUERIES_MAX {
@@ -177,7 +177,7 @@ impl Driver {
         let alive = members
             .iter()
             .filter(|member| member.status == MemberStatus::Alive);
-        let asked = Asked {
+        let asked = QueryAnswers {
             members: alive.count(),
             answers: Vec::new(),
         };
@@ -186,7 +186,7 @@ impl Driver {
         let now = self.shared.now();
         match protocol.handle(now, Input::Query(query), &mut self.actions) {
             Ok(Outcome::Asked(id)) => {
-                self.queries.insert(id, Waiting { asked, reply });
+                self.queries.insert(id, OpenQuery { asked, reply });
             }
             Ok(_) => drop(reply.send(Ok(asked))),
             Err(error) => drop(reply.send(Err(error))),

@@ -22,19 +22,19 @@ use super::backlog::Backlog;
 use super::config::{Config, Scope, is_allowed};
 use super::counts::{Counts, Reason};
 use super::gate::Gate;
-use super::keys::{Asked, Keys};
+use super::keys::{Keys, QueryAnswers};
 use super::limit::{OncePerMinute, Tally};
 use super::shared::{Command, Shared};
 use super::{StartError, exchange, join, keys, serve};
 use crate::clock;
 use crate::gossip::actions::{Actions, Time};
 use crate::gossip::admission::Admission;
-use crate::gossip::serf::{Input, Outcome, QueryId, Remembered, Serf, SerfError};
+use crate::gossip::serf::{Input, Outcome, QueryId, SavedState, Serf, SerfError};
 use crate::gossip::snapshot::{Snapshot, Store};
 use crate::gossip::swim::{Name, WitnessInput};
 use crate::gossip::tags::Server;
 use crate::gossip::transport::{Datagrams, Sockets, Streams, bind};
-use crate::gossip::wire::{Codec, Dropped};
+use crate::gossip::wire::{Codec, DropReason};
 use crate::metrics::Metrics;
 use crate::task::Tasks;
 use crate::types::{Member, MemberStatus};
@@ -74,9 +74,9 @@ const PUBLISH_PAUSE: Duration = Duration::from_micros(40);
 const FIGURES_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A query of this node that is not over.
-struct Waiting {
-    asked: Asked,
-    reply: oneshot::Sender<Result<Asked, SerfError>>,
+struct OpenQuery {
+    asked: QueryAnswers,
+    reply: oneshot::Sender<Result<QueryAnswers, SerfError>>,
 }
 
 /// The task, and all that only it needs.
@@ -92,7 +92,7 @@ pub(super) struct Driver {
     /// The datagram that goes next.
     sealed: Vec<u8>,
     keys: Keys,
-    queries: HashMap<QueryId, Waiting>,
+    queries: HashMap<QueryId, OpenQuery>,
     leaves: Vec<oneshot::Sender<()>>,
     snapshot: Option<Snapshot>,
     /// Refusals and conflicts that were told of.
@@ -327,9 +327,9 @@ impl Driver {
         self.carry_out(protocol);
     }
 
-    fn tell_of_dropped(&mut self, dropped: Dropped, from: SocketAddr, now: Time) {
+    fn tell_of_dropped(&mut self, dropped: DropReason, from: SocketAddr, now: Time) {
         let pool = self.shared.scope.as_str();
-        if dropped != Dropped::Key {
+        if dropped != DropReason::Key {
             tracing::trace!(pool, "packet from {from} dropped: {dropped}");
         } else if let Some(count) = self.unopened.add(now) {
             tracing::warn!(
@@ -415,7 +415,7 @@ fn make_protocol(
     config: &Config,
     bound: SocketAddr,
     admission: &Arc<dyn Admission>,
-    remembered: &Remembered,
+    remembered: &SavedState,
     overhead: usize,
 ) -> Result<Serf, SerfError> {
     let mut own = config.own.clone();

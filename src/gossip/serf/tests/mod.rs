@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use super::layer::Layer;
 use super::message::{self, Message, USER};
-use super::{Change, Config, LamportTime, Notice, Remembered, Tags, meta};
+use super::{Change, Config, LamportTime, Notice, SavedState, Tags, meta};
 use crate::gossip::actions::{Actions, Time};
 use crate::gossip::admission::Open;
 use crate::gossip::swim::{self, Delegate, Event, Node, Room};
@@ -50,10 +50,10 @@ fn tags(pairs: &[(&str, &str)]) -> Tags {
 impl Bench {
     /// A node `own` at address 1.
     fn new() -> Self {
-        Self::remembering(&Remembered::default())
+        Self::remembering(&SavedState::default())
     }
 
-    fn remembering(remembered: &Remembered) -> Self {
+    fn remembering(remembered: &SavedState) -> Self {
         let layer = Layer::new(
             Config::default(),
             &swim::Config::lan(),

@@ -68,7 +68,7 @@ impl Network {
         };
         let (seed, now) = (u64::from(number), self.now);
         let swim = swim::Config::lan();
-        let remembered = Remembered::default();
+        let remembered = SavedState::default();
         let node = Serf::new(config, swim, own, Arc::new(Open), &remembered, seed, now);
         self.nodes.insert(address(number), node.unwrap());
     }

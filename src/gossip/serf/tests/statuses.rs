@@ -278,11 +278,11 @@ fn a_snapshot_is_told_who_is_alive_where_and_when() {
 
 #[test]
 fn clocks_go_on_where_they_were_before_a_restart() {
-    let mut bench = Bench::remembering(&Remembered {
+    let mut bench = Bench::remembering(&SavedState {
         clock: 5,
         event_clock: 6,
         query_clock: 7,
-        ..Remembered::default()
+        ..SavedState::default()
     });
     let layer = &bench.layer;
     assert_eq!(layer.clock.time(), 6);

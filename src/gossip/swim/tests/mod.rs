@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::gossip::actions::Request;
-use crate::gossip::wire::{Accusation, Alive, Malformed, NodeState};
+use crate::gossip::wire::{Accusation, Alive, MessageError, NodeState};
 
 /// The layer above: notes what it is told.
 #[derive(Default)]
@@ -145,7 +145,7 @@ fn parts(payload: &[u8]) -> Vec<&[u8]> {
     parts
 }
 
-fn describe(octets: &[u8]) -> Result<String, Malformed> {
+fn describe(octets: &[u8]) -> Result<String, MessageError> {
     Ok(match Message::decode(octets)? {
         Message::Ping(ping) => format!("ping {}", ping.node),
         Message::IndirectPing(ask) => format!("ask {} {} {}", ask.node, ask.target, ask.nack),

@@ -126,7 +126,7 @@ const LOCAL: &[u8] = &[127, 0, 0, 9];
 
 #[track_caller]
 fn refused(octets: &[u8], reason: &'static str) {
-    assert_eq!(Message::decode(octets), Err(Malformed(reason)));
+    assert_eq!(Message::decode(octets), Err(MessageError(reason)));
 }
 
 #[test]
@@ -170,7 +170,7 @@ fn versions_are_six_octets_or_an_array_of_six() {
     let read = |versions: &[u8]| match Message::decode(&alive_of(b"n", LOCAL, 1, &[], versions)) {
         Ok(Message::Alive(alive)) => Ok(alive.versions),
         Ok(_) => panic!("no alive message"),
-        Err(Malformed(reason)) => Err(reason),
+        Err(MessageError(reason)) => Err(reason),
     };
     let array = b"\x96\x01\x05\xd3\x00\x00\x00\x00\x00\x00\x00\x02\x02\x05\x04";
     assert_eq!(read(VERSIONS), Ok(Versions::OWN));
@@ -236,7 +236,7 @@ fn answers_go_to_a_source_with_address_and_port() {
         match Message::decode(&octets) {
             Ok(Message::Ping(ping)) => Ok(ping.source.map(|source| source.address.to_string())),
             Ok(_) => panic!("no ping"),
-            Err(Malformed(reason)) => Err(reason),
+            Err(MessageError(reason)) => Err(reason),
         }
     };
     assert_eq!(source(LOCAL, 8301), Ok(Some("127.0.0.9:8301".into())));
@@ -362,7 +362,7 @@ fn what_a_stream_announces_keeps_within_the_limits() {
         let header = stream::PushPullHeader::decode(&mut Reader::new(&header), limits);
         header.map(|header| (header.nodes, header.user_octets))
     };
-    let refused = |reason| Err(Malformed(reason));
+    let refused = |reason| Err(MessageError(reason));
     assert_eq!(push_pull("Nodes", 3), Ok((3, 0)));
     let nodes = refused("number of nodes exceeds the limit");
     assert_eq!(push_pull("Nodes", 4), nodes);
@@ -374,7 +374,7 @@ fn what_a_stream_announces_keeps_within_the_limits() {
         stream::read_user_header(&mut Reader::new(&header), limits)
     };
     assert_eq!(message(10), Ok(10));
-    let beyond = Err(Malformed("length of the user message exceeds the limit"));
+    let beyond = Err(MessageError("length of the user message exceeds the limit"));
     assert_eq!(message(11), beyond);
 }
 

@@ -9,7 +9,7 @@ fn codec(label: &str, keyring: Option<Arc<Keyring>>) -> Codec {
 }
 
 /// What is opened, each message as it is written again.
-fn open(codec: &mut Codec, datagram: &[u8]) -> (Result<(), Dropped>, Vec<Vec<u8>>) {
+fn open(codec: &mut Codec, datagram: &[u8]) -> (Result<(), DropReason>, Vec<Vec<u8>>) {
     let mut messages = Vec::new();
     let outcome = codec.open(datagram, &mut |message| messages.push(encode(&message)));
     (outcome, messages)
@@ -45,8 +45,8 @@ fn checked(content: &[u8]) -> Vec<u8> {
     [&[12], &crc32fast::hash(content).to_be_bytes()[..], content].concat()
 }
 
-fn malformed(reason: &'static str) -> Result<(), Dropped> {
-    Err(Dropped::Malformed(reason))
+fn malformed(reason: &'static str) -> Result<(), DropReason> {
+    Err(DropReason::Malformed(reason))
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn a_wrong_checksum_drops_the_packet() {
     let mut datagram = seal(&mut codec, &ping(1), true);
     assert_eq!(datagram, checked(&ping(1)));
     datagram[3] ^= 1;
-    assert_eq!(open(&mut codec, &datagram).0, Err(Dropped::Checksum));
+    assert_eq!(open(&mut codec, &datagram).0, Err(DropReason::Checksum));
     let cut = malformed("checksum is cut");
     assert_eq!(open(&mut codec, &[12, 0, 0, 0]), (cut, vec![]));
 }
@@ -146,7 +146,7 @@ fn a_label_must_be_there_exactly_if_the_pool_has_one() {
     let datagram = seal(&mut blue, &payload, false);
     assert_eq!(datagram, [b"\xf4\x04blue", payload.as_slice()].concat());
     assert_eq!(open(&mut blue, &datagram), (Ok(()), vec![payload.clone()]));
-    let label = (Err(Dropped::Label), vec![]);
+    let label = (Err(DropReason::Label), vec![]);
     assert_eq!(open(&mut codec("", None), &datagram), label);
     assert_eq!(open(&mut codec("blu", None), &datagram), label);
     assert_eq!(open(&mut blue, &payload), label);
@@ -164,7 +164,7 @@ fn a_label_is_authenticated_with_the_text() {
     assert_eq!(open(&mut blue, &datagram).0, Ok(()));
     datagram[2..6].copy_from_slice(b"teal");
     let mut teal = codec("teal", Some(keyring(1)));
-    assert_eq!(open(&mut teal, &datagram), (Err(Dropped::Key), vec![]));
+    assert_eq!(open(&mut teal, &datagram), (Err(DropReason::Key), vec![]));
 }
 
 #[test]
@@ -183,7 +183,7 @@ fn any_installed_key_opens_and_the_primary_seals() {
         "the nonce is another each time"
     );
     assert_eq!(open(&mut ours, &one).0, Ok(()));
-    assert_eq!(open(&mut ours, &two), (Err(Dropped::Key), vec![]));
+    assert_eq!(open(&mut ours, &two), (Err(DropReason::Key), vec![]));
     // A change of the keyring takes effect with the next packet.
     pool.store(Some(Arc::new(
         Keyring::new(key(1)).install(key(2)).unwrap(),
@@ -196,7 +196,7 @@ fn any_installed_key_opens_and_the_primary_seals() {
     pool.store(Some(Arc::new(keyring.use_key(&key(2)).unwrap())));
     let sealed = seal(&mut ours, &ping(3), false);
     assert_eq!(open(&mut second, &sealed).0, Ok(()));
-    assert_eq!(open(&mut first, &sealed).0, Err(Dropped::Key));
+    assert_eq!(open(&mut first, &sealed).0, Err(DropReason::Key));
     pool.store(None);
     assert_eq!(seal(&mut ours, &ping(3), false), ping(3));
 }
@@ -209,9 +209,9 @@ fn nothing_but_the_sealed_octets_opens() {
         let mut changed = datagram.clone();
         changed[place] ^= 0x80;
         let opened = open(&mut codec, &changed);
-        assert_eq!(opened, (Err(Dropped::Key), vec![]), "{place}");
+        assert_eq!(opened, (Err(DropReason::Key), vec![]), "{place}");
         let opened = open(&mut codec, &datagram[..place]);
-        assert_eq!(opened, (Err(Dropped::Key), vec![]), "{place}");
+        assert_eq!(opened, (Err(DropReason::Key), vec![]), "{place}");
     }
 }
 
@@ -228,7 +228,7 @@ fn plain_packets_pass_while_a_pool_turns_encryption_on() {
     let plain = seal(&mut lenient, &ping(1), false);
     assert_eq!(plain, ping(1));
     assert_eq!(open(&mut lenient, &plain), (Ok(()), vec![ping(1)]));
-    assert_eq!(open(&mut strict, &plain).0, Err(Dropped::Key));
+    assert_eq!(open(&mut strict, &plain).0, Err(DropReason::Key));
     let sealed = seal(&mut strict, &ping(2), false);
     assert_eq!(open(&mut lenient, &sealed), (Ok(()), vec![ping(2)]));
 }
@@ -261,9 +261,9 @@ fn the_layers_lengthen_a_packet_by_no_more_than_is_said() {
 
 #[test]
 fn what_is_dropped_is_told_to_the_sender_of_a_stream_only_where_peers_do() {
-    assert_eq!(Dropped::Label.answer(), None);
-    assert_eq!(Dropped::Malformed("too long").answer(), Some("too long"));
-    assert!(Dropped::Key.answer().is_some());
+    assert_eq!(DropReason::Label.answer(), None);
+    assert_eq!(DropReason::Malformed("too long").answer(), Some("too long"));
+    assert!(DropReason::Key.answer().is_some());
 }
 
 proptest! {

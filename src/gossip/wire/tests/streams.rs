@@ -26,7 +26,7 @@ fn assemble(
     mut assembler: Assembler,
     octets: &[u8],
     piece: usize,
-) -> Result<Option<(Vec<u8>, usize)>, Dropped> {
+) -> Result<Option<(Vec<u8>, usize)>, DropReason> {
     let mut pushed = 0;
     for piece in octets.chunks(piece) {
         pushed += piece.len();
@@ -45,8 +45,8 @@ fn keyed(octet: u8) -> Assembler {
     Assembler::new(settings(""), Some(&keyring(octet)))
 }
 
-fn malformed<T>(reason: &'static str) -> Result<T, Dropped> {
-    Err(Dropped::Malformed(reason))
+fn malformed<T>(reason: &'static str) -> Result<T, DropReason> {
+    Err(DropReason::Malformed(reason))
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn encryption_must_be_as_it_is_configured() {
     assert_eq!(assemble(plain(), &sealed, 1), malformed(here));
     let there = "encryption is configured but remote state is not encrypted";
     assert_eq!(assemble(keyed(1), &content, 1), malformed(there));
-    assert_eq!(assemble(keyed(2), &sealed, 1), Err(Dropped::Key));
+    assert_eq!(assemble(keyed(2), &sealed, 1), Err(DropReason::Key));
     let lenient = Settings {
         verify_incoming: false,
         verify_outgoing: false,
@@ -135,25 +135,25 @@ fn the_length_and_the_label_of_a_stream_are_authenticated() {
     let mut longer = sealed.clone();
     longer[10] += 1;
     longer.push(0);
-    assert_eq!(assemble(blue(), &longer, 1), Err(Dropped::Key));
+    assert_eq!(assemble(blue(), &longer, 1), Err(DropReason::Key));
     let mut other = sealed.clone();
     other[2..6].copy_from_slice(b"teal");
     let teal = Assembler::new(settings("teal"), Some(&keyring(1)));
-    assert_eq!(assemble(teal, &other, 1), Err(Dropped::Key));
+    assert_eq!(assemble(teal, &other, 1), Err(DropReason::Key));
 }
 
 #[test]
 fn a_label_must_be_there_exactly_if_the_pool_has_one() {
     let content = push_pull(1, 1);
     let sealed = seal_stream(&content, &settings("blue"), None);
-    assert_eq!(assemble(plain(), &sealed, 1), Err(Dropped::Label));
+    assert_eq!(assemble(plain(), &sealed, 1), Err(DropReason::Label));
     let red = || Assembler::new(settings("red"), None);
-    assert_eq!(assemble(red(), &sealed, 1), Err(Dropped::Label));
-    assert_eq!(assemble(red(), &content, 1), Err(Dropped::Label));
+    assert_eq!(assemble(red(), &sealed, 1), Err(DropReason::Label));
+    assert_eq!(assemble(red(), &content, 1), Err(DropReason::Label));
     // It is refused as soon as it differs.
     let mut assembler = Assembler::new(settings("blue"), None);
     assert_eq!(assembler.push(b"\xf4\x04bl"), Ok(None));
-    assert_eq!(assembler.push(b"a"), Err(Dropped::Label));
+    assert_eq!(assembler.push(b"a"), Err(DropReason::Label));
 }
 
 #[test]

@@ -58,7 +58,7 @@ impl Cluster {
                 MemberStatus::Failed
             };
             known.members.push(now(server(*number, 0), status));
-            known = known.answers(*number, peer(*number), Standing::Free, false);
+            known = known.answers(*number, peer(*number), ClusterRelation::Free, false);
             known = if *runs {
                 known.close(*number, LONG)
             } else {
@@ -76,7 +76,7 @@ impl Cluster {
             .map(|it| it.0)
     }
 
-    /// Carries out what is decided until nothing is, as long as there is a majority.
+    /// Carries out what is committed until nothing is, as long as there is a majority.
     fn settle(&mut self) {
         let mut steps = 0;
         while self.has_majority()

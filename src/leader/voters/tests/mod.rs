@@ -7,7 +7,7 @@ use super::super::Autopilot;
 use super::super::fixture::{foreign, id, now, own, peer, server, with};
 use super::plan::{Answer, Calls, DEAD_AFTER, Plan, Record, plan};
 use super::*;
-use crate::raft::{Identity, Peer, Server, ServerId, Standing};
+use crate::raft::{ClusterRelation, Identity, Peer, Server, ServerId};
 use crate::types::{Member, MemberStatus};
 
 mod lives;
@@ -60,7 +60,7 @@ impl Known {
     }
 
     /// Who answers where this server is said to be.
-    fn answers(mut self, number: u8, peer: Peer, standing: Standing, leaving: bool) -> Self {
+    fn answers(mut self, number: u8, peer: Peer, standing: ClusterRelation, leaving: bool) -> Self {
         let place = (id(number), peer.address);
         let identity = Identity {
             peer,
@@ -118,7 +118,7 @@ fn a_new_server_is_called_before_it_gets_a_place_and_learns_first() {
     let plan = known.plan();
     assert_eq!(plan.change, None);
     assert_eq!(plan.calls, BTreeSet::from([(id(2), peer(2).address)]));
-    let known = known.answers(2, peer(2), Standing::Free, false);
+    let known = known.answers(2, peer(2), ClusterRelation::Free, false);
     assert_eq!(known.change(), Some(Change::AddLearner(id(2), peer(2))));
 }
 
@@ -141,7 +141,9 @@ fn a_name_that_nobody_answers_for_gets_no_place() {
 #[test]
 fn a_server_with_the_log_of_another_cluster_is_told_what_to_do() {
     let known = Known::new(&alive(1..=2), &voters(1..=1));
-    let plan = known.answers(2, peer(2), Standing::Foreign, false).plan();
+    let plan = known
+        .answers(2, peer(2), ClusterRelation::Foreign, false)
+        .plan();
     assert_eq!(plan.change, None);
     assert!(plan.refused[0].contains("the log of another cluster"));
 }
@@ -189,7 +191,7 @@ fn servers_of_others_are_left_alone() {
         now(server(2, 0), MemberStatus::Leaving),
     ] {
         let known = Known::new(&[server(1, 0), other], &voters(1..=1));
-        let known = known.answers(2, peer(2), Standing::Free, false);
+        let known = known.answers(2, peer(2), ClusterRelation::Free, false);
         assert_eq!(known.plan(), Plan::default());
     }
 }
@@ -226,11 +228,11 @@ fn a_server_that_leaves_goes_once_it_confirms_that_or_is_gone() {
     let plan = known().plan();
     assert_eq!(plan.change, None);
     assert_eq!(plan.calls, BTreeSet::from([(id(3), peer(3).address)]));
-    let denies = known().answers(3, peer(3), Standing::Proven, false);
+    let denies = known().answers(3, peer(3), ClusterRelation::Proven, false);
     assert_eq!(denies.change(), None);
-    let somebody = known().answers(3, peer(3), Standing::Foreign, true);
+    let somebody = known().answers(3, peer(3), ClusterRelation::Foreign, true);
     assert_eq!(somebody.change(), None);
-    let confirms = known().answers(3, peer(3), Standing::Proven, true);
+    let confirms = known().answers(3, peer(3), ClusterRelation::Proven, true);
     assert_eq!(confirms.change(), remove(&[3]));
     assert_eq!(known().silent(3, DEAD_AFTER).change(), remove(&[3]));
 }
@@ -243,7 +245,7 @@ fn a_server_that_leaves_beside_a_dead_one_takes_the_dead_vote_with_it() {
         now(server(3, 0), MemberStatus::Failed),
     ];
     let known = Known::new(&members, &voters(1..=3)).silent(3, LONG);
-    let known = known.answers(2, peer(2), Standing::Proven, true);
+    let known = known.answers(2, peer(2), ClusterRelation::Proven, true);
     assert_eq!(known.change(), remove(&[2, 3]));
 }
 
@@ -277,7 +279,7 @@ fn a_rebuilt_machine_enters_as_new_and_replaces_its_dead_namesake() {
     let members = [server(1, 0), server(2, 0), rebuilt];
     // The old one answers: somebody else has taken its name.
     let known = Known::new(&members, &voters(1..=3));
-    let known = known.answers(9, place.clone(), Standing::Free, false);
+    let known = known.answers(9, place.clone(), ClusterRelation::Free, false);
     let plan = known.plan();
     assert_eq!(plan.change, None);
     assert!(plan.refused[0].contains("has its name"), "{plan:?}");
@@ -318,7 +320,7 @@ fn a_voter_moves_once_it_has_proven_at_the_new_place_who_it_is() {
     let plan = known().plan();
     assert_eq!(plan.change, None);
     assert_eq!(plan.calls, BTreeSet::from([(id(2), there.address)]));
-    for standing in [Standing::Foreign, Standing::Free] {
+    for standing in [ClusterRelation::Foreign, ClusterRelation::Free] {
         let known = known().answers(2, there.clone(), standing, false);
         let plan = known.plan();
         assert_eq!(plan.change, None, "{standing:?}");
@@ -328,13 +330,13 @@ fn a_voter_moves_once_it_has_proven_at_the_new_place_who_it_is() {
     let mut relayed = known();
     let identity = Identity {
         peer: peer(2),
-        standing: Standing::Proven,
+        standing: ClusterRelation::Proven,
         leaving: false,
     };
     let place = (id(2), there.address);
     relayed.calls.insert(place, Answer::Identity(identity));
     assert_eq!(relayed.change(), None);
-    let known = known().answers(2, there.clone(), Standing::Proven, false);
+    let known = known().answers(2, there.clone(), ClusterRelation::Proven, false);
     assert_eq!(known.change(), Some(Change::Update(id(2), there)));
 }
 

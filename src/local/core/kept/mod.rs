@@ -16,12 +16,12 @@ use crate::types::{CheckId, ServiceId};
 
 use super::super::definition::{self, CheckDefinition, ServiceDefinition};
 use super::super::error::{RegisterError, UnknownCheck, UnknownService};
-use super::super::kept::{Found, Known, Record};
+use super::super::kept::{DiskContent, Record, SavedHealth};
 use super::Core;
 
 /// Ids of what the disk may have otherwise, and what a start has yet to take up.
 #[derive(Debug, Default)]
-pub(super) struct Keeping {
+pub(super) struct DiskState {
     /// Whether there is a disk to keep anything on.
     on: bool,
     services: BTreeSet<ServiceId>,
@@ -30,20 +30,20 @@ pub(super) struct Keeping {
     /// Grows with every change of a state.
     count: u64,
     /// What checks said before the restart that are not registered yet.
-    said: BTreeMap<CheckId, Said>,
+    said: BTreeMap<CheckId, SavedReport>,
     /// Checks of services that only files define.
     waiting: BTreeMap<CheckId, Arc<CheckDefinition>>,
 }
 
 /// What a check said before the restart.
 #[derive(Clone, Debug)]
-pub(super) struct Said {
+pub(super) struct SavedReport {
     pub(super) report: Report,
     /// Until when it need not say it again, by what the wall clock says now.
     pub(super) until: Option<Instant>,
 }
 
-impl Keeping {
+impl DiskState {
     pub(super) fn service(&mut self, id: &ServiceId) {
         if self.on {
             self.services.insert(id.clone());
@@ -65,7 +65,7 @@ impl Keeping {
     }
 
     /// What a check said before the restart, once.
-    pub(super) fn said(&mut self, id: &CheckId) -> Option<Said> {
+    pub(super) fn said(&mut self, id: &CheckId) -> Option<SavedReport> {
         self.said.remove(id)
     }
 
@@ -84,14 +84,14 @@ impl Keeping {
 impl Core {
     /// Takes up what was found on the disk; from now on changes are remembered. `wall` is the time
     /// since the epoch. What may not be registered any more is told and left out.
-    pub(in crate::local) fn restore(&mut self, now: Instant, wall: Duration, found: Found) {
+    pub(in crate::local) fn restore(&mut self, now: Instant, wall: Duration, found: DiskContent) {
         let said = found
             .states
             .into_iter()
-            .map(|(id, Known { report, until })| {
+            .map(|(id, SavedHealth { report, until })| {
                 let until = until.and_then(|until| until.checked_sub(wall));
                 let until = until.and_then(|left| now.checked_add(left));
-                (id, Said { report, until })
+                (id, SavedReport { report, until })
             });
         self.keeping.said = said.collect();
         for (id, service) in found.services {
@@ -262,7 +262,7 @@ impl Core {
             .expires()
             .map(|at| at.saturating_duration_since(now));
         let until = left.and_then(|left| wall.checked_add(left));
-        Record::State(local.check.id.clone(), Known { report, until })
+        Record::State(local.check.id.clone(), SavedHealth { report, until })
     }
 }
 

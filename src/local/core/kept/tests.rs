@@ -9,7 +9,7 @@ use super::super::tests::{WALL, restarted};
 
 fn core() -> Core {
     let mut core = Core::new(Limits::default(), false, "n1".parse().unwrap(), 7);
-    core.restore(clock::now(), WALL, Found::default());
+    core.restore(clock::now(), WALL, DiskContent::default());
     core
 }
 
@@ -122,8 +122,8 @@ fn a_check_that_runs_keeps_its_status_until_its_first_run() {
         interval: 10 * SECOND,
         ..Default::default()
     };
-    let mechanism = Mechanism::checked(settings).unwrap();
-    let mut found = Found::default();
+    let mechanism = Mechanism::validated(settings).unwrap();
+    let mut found = DiskContent::default();
     let check = Arc::new(CheckDefinition {
         name: "port".into(),
         ..CheckDefinition::new(mechanism)
@@ -134,7 +134,10 @@ fn a_check_that_runs_keeps_its_status_until_its_first_run() {
         output: "open".into(),
     };
     let until = None;
-    found.take(Record::State(id("service:web"), Known { report, until }));
+    found.take(Record::State(
+        id("service:web"),
+        SavedHealth { report, until },
+    ));
     let now = clock::now();
     let mut core = Core::new(Limits::default(), false, "n1".parse().unwrap(), 7);
     core.restore(now, WALL, found);
@@ -276,13 +279,13 @@ fn programs_that_are_no_longer_allowed_do_not_come_back() {
         ..Limits::default()
     };
     let mut before = Core::new(limits, false, "n1".parse().unwrap(), 7);
-    before.restore(now, WALL, Found::default());
+    before.restore(now, WALL, DiskContent::default());
     let settings = crate::health::Settings {
         args: vec!["true".into()],
         interval: 10 * SECOND,
         ..Default::default()
     };
-    let program = CheckDefinition::new(Mechanism::checked(settings).unwrap());
+    let program = CheckDefinition::new(Mechanism::validated(settings).unwrap());
     register(&mut before, 80, &[program]);
     let core = restarted(&before, now, WALL);
     assert!(core.state().service(&"web".parse().unwrap()).is_some());

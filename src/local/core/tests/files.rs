@@ -45,7 +45,7 @@ fn script() -> CheckDefinition {
     };
     CheckDefinition {
         id: Some("script".parse().unwrap()),
-        ..CheckDefinition::new(Mechanism::checked(settings).unwrap())
+        ..CheckDefinition::new(Mechanism::validated(settings).unwrap())
     }
 }
 

@@ -9,7 +9,7 @@ use crate::clock;
 use crate::health::Mechanism;
 use crate::local::definition::tests::{service, ttl};
 use crate::local::error::MaintenanceError;
-use crate::local::kept::Found;
+use crate::local::kept::DiskContent;
 use crate::types::Address;
 
 fn seconds(count: u64) -> Duration {
@@ -23,7 +23,7 @@ pub(super) const WALL: Duration = Duration::from_secs(1_000_000);
 
 /// The same agent after a restart; the wall clock has moved on from [`WALL`] to `wall`.
 pub(super) fn restarted(core: &Core, now: Instant, wall: Duration) -> Core {
-    let mut found = Found::default();
+    let mut found = DiskContent::default();
     let records = core.all_registrations().into_iter();
     for record in records.chain(core.all_states(now, WALL)) {
         found.take(record);
@@ -325,7 +325,7 @@ fn a_refused_registration_changes_nothing() {
     agent.register("web", &[ttl("a", 10)]);
     agent.told();
     let before = agent.checks();
-    let script = Mechanism::checked(crate::health::Settings {
+    let script = Mechanism::validated(crate::health::Settings {
         args: vec!["/bin/true".into()],
         interval: seconds(1),
         ..crate::health::Settings::default()

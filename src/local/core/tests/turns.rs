@@ -13,7 +13,7 @@ fn tcp(id: &str, target: &str, interval: u64) -> CheckDefinition {
     };
     CheckDefinition {
         id: Some(check(id)),
-        ..CheckDefinition::new(Mechanism::checked(settings).unwrap())
+        ..CheckDefinition::new(Mechanism::validated(settings).unwrap())
     }
 }
 
@@ -24,7 +24,7 @@ fn alias(id: &str, service: &str) -> CheckDefinition {
     };
     CheckDefinition {
         id: Some(check(id)),
-        ..CheckDefinition::new(Mechanism::checked(settings).unwrap())
+        ..CheckDefinition::new(Mechanism::validated(settings).unwrap())
     }
 }
 

@@ -27,14 +27,14 @@ pub(in crate::local) enum Record {
     /// A check is gone.
     NoCheck(CheckId),
     /// What a check said last.
-    State(CheckId, Known),
+    State(CheckId, SavedHealth),
     /// It is not known any more.
     NoState(CheckId),
 }
 
 /// What is known of a check's health.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::local) struct Known {
+pub(in crate::local) struct SavedHealth {
     pub(in crate::local) report: Report,
     /// Since the epoch, on the wall clock: until when a TTL check need not report again.
     pub(in crate::local) until: Option<Duration>,
@@ -98,7 +98,7 @@ pub(super) fn read(line: &[u8]) -> Result<Vec<Record>, LineError> {
         return Err(LineError::Checksum);
     }
     let shapes: Vec<Shape> = serde_json::from_slice(text)?;
-    let records = shapes.into_iter().map(Shape::check);
+    let records = shapes.into_iter().map(Shape::validate);
     Ok(records.collect::<Result<_, _>>()?)
 }
 
@@ -122,11 +122,11 @@ impl Shape {
         }
     }
 
-    fn check(self) -> Result<Record, ShapeError> {
+    fn validate(self) -> Result<Record, ShapeError> {
         let check_id = |id: String| id.parse().map_err(|error| ShapeError::new(&error));
         Ok(match self {
-            Self::Service(service) => Record::Service(Arc::new(service.check()?)),
-            Self::Check { id, check } => Record::Check(check_id(id)?, Arc::new(check.check()?)),
+            Self::Service(service) => Record::Service(Arc::new(service.validate()?)),
+            Self::Check { id, check } => Record::Check(check_id(id)?, Arc::new(check.validate()?)),
             Self::NoService(id) => {
                 Record::NoService(id.parse().map_err(|error| ShapeError::new(&error))?)
             }
@@ -140,7 +140,7 @@ impl Shape {
                 let status = status.parse().map_err(|error| ShapeError::new(&error))?;
                 let output = output.into();
                 let report = Report { status, output };
-                Record::State(check_id(id)?, Known { report, until })
+                Record::State(check_id(id)?, SavedHealth { report, until })
             }
             Self::NoState(id) => Record::NoState(check_id(id)?),
         })

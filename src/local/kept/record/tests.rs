@@ -62,7 +62,7 @@ fn checks() -> impl Strategy<Value = CheckDefinition> {
             failures_before_warning: counts[1],
             failures_before_critical: counts[2],
             output_octets_max: octets.map(usize::from),
-            ..CheckDefinition::new(Mechanism::checked(settings).unwrap())
+            ..CheckDefinition::new(Mechanism::validated(settings).unwrap())
         },
     )
 }
@@ -109,7 +109,7 @@ proptest! {
             Record::Check(id.clone(), Arc::new(check)),
             Record::NoService("web-1".parse().unwrap()),
             Record::NoCheck(id.clone()),
-            Record::State(id.clone(), Known { report, until }),
+            Record::State(id.clone(), SavedHealth { report, until }),
             Record::NoState(id),
         ];
         prop_assert_eq!(round_trip(&records), records);

@@ -1,4 +1,4 @@
-//! The consensus library's own tests of a log, over both backends, with the least state machine
+//! openraft's own tests of a log, over both backends, with the least state machine
 //! that they need.
 
 use std::io;

@@ -239,7 +239,7 @@ async fn a_file_that_was_never_finished_is_made_anew() {
 }
 
 #[tokio::test]
-async fn what_was_decided_is_known_after_a_kill() {
+async fn what_was_committed_is_known_after_a_kill() {
     let directory = Directory::new();
     let tasks = Tasks::new();
     let mut log = LogStore::open(Some(&directory.0), &tasks).unwrap();

@@ -222,7 +222,7 @@ async fn an_entry_that_does_not_follow_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_decided_position_reaches_the_disk_by_itself() {
+async fn a_committed_position_reaches_the_disk_by_itself() {
     let (directory, tasks) = (Directory::new(), Tasks::new());
     let mut log = open(&directory, &tasks);
     append(&mut log, commands(0..3)).await.unwrap();
@@ -290,7 +290,7 @@ async fn the_file_stays_bounded_while_old_entries_are_purged() {
 }
 
 #[tokio::test]
-async fn what_is_decided_ends_with_the_log() {
+async fn what_is_committed_ends_with_the_log() {
     let (directory, tasks) = (Directory::new(), Tasks::new());
     for (beyond, known) in [
         (position(2, 900), Some(position(2, 1))),

@@ -108,7 +108,7 @@ impl Model {
         assert_eq!(state.last_purged_log_id, self.purged);
         assert_eq!(state.last_log_id, self.last());
         assert_eq!(log.read_vote().await.unwrap(), self.vote);
-        // What is decided ends with the log; beyond it, only one leader's entries bear each other out.
+        // What is committed ends with the log; beyond it, only one leader's entries bear each other out.
         let committed = match (self.committed, self.last()) {
             (Some(told), Some(last)) if told.index <= last.index && told <= last => Some(told),
             (Some(told), Some(last)) if told.leader_id == last.leader_id => Some(last),

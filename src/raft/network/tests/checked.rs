@@ -5,7 +5,7 @@ use openraft::entry::RaftEntry as _;
 
 use super::hostile::{answer, hello, stranger};
 use super::*;
-use crate::raft::network::message::{self, Numbered, Request, Response};
+use crate::raft::network::message::{self, Envelope, Request, Response};
 
 type Entries = AppendEntriesRequest<Types>;
 
@@ -14,7 +14,7 @@ async fn asked(world: &World, purpose: Purpose, body: Request) -> Option<Respons
     let mut connection = stranger(world).await;
     let mut octets = message::put_first(VERSION, &hello(purpose)).unwrap();
     let number = 1;
-    message::put(&mut octets, &Numbered { number, body }).unwrap();
+    message::put(&mut octets, &Envelope { number, body }).unwrap();
     let welcome = answer(&mut connection, &octets).await;
     assert!(matches!(welcome, Welcome::Accepted { .. }), "{welcome:?}");
     let mut prefix = [0; 4];
@@ -23,7 +23,7 @@ async fn asked(world: &World, purpose: Purpose, body: Request) -> Option<Respons
     }
     let mut frame = vec![0; u32::from_be_bytes(prefix) as usize];
     connection.read_exact(&mut frame).await.unwrap();
-    Some(message::read::<Numbered<Response>>(&frame).unwrap().body)
+    Some(message::read::<Envelope<Response>>(&frame).unwrap().body)
 }
 
 /// Each is a violation, and is not handed on.

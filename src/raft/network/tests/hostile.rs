@@ -131,7 +131,7 @@ async fn a_peer_that_vanishes_amid_a_snapshot_leaves_nothing_behind() {
     let mut octets = message::put_first(VERSION, &hello(Purpose::Snapshot)).unwrap();
     let part = message::Request::SnapshotPart(message::Octets(Bytes::from(vec![1; 1_000])));
     for (number, body) in [(1, message::Request::SnapshotBegin), (2, part)] {
-        message::put(&mut octets, &message::Numbered { number, body }).unwrap();
+        message::put(&mut octets, &message::Envelope { number, body }).unwrap();
     }
     let welcome = answer(&mut connection, &octets).await;
     assert!(matches!(welcome, Welcome::Accepted { .. }));
@@ -159,7 +159,7 @@ async fn a_connection_asks_only_for_what_it_is_for() {
     let mut connection = stranger(&world).await;
     let mut octets = message::put_first(VERSION, &hello(Purpose::Asks)).unwrap();
     let (number, body) = (1, message::Request::Append(entries(1..=1, 1)));
-    message::put(&mut octets, &message::Numbered { number, body }).unwrap();
+    message::put(&mut octets, &message::Envelope { number, body }).unwrap();
     answer(&mut connection, &octets).await;
     hung_up(&mut connection).await;
     assert_eq!(world.counts.violations.get(), 1);
@@ -174,7 +174,7 @@ async fn entries_out_of_order_are_not_handed_on() {
     let mut request = entries(5..=7, 1);
     request.entries.remove(1);
     let (number, body) = (1, message::Request::Append(request));
-    message::put(&mut octets, &message::Numbered { number, body }).unwrap();
+    message::put(&mut octets, &message::Envelope { number, body }).unwrap();
     answer(&mut connection, &octets).await;
     hung_up(&mut connection).await;
     assert_eq!(world.counts.violations.get(), 1);
@@ -205,7 +205,7 @@ async fn whoever_says_hello_alone_decides_nothing() {
     // Who has said hello before is out of place now.
     let mut octets = Vec::new();
     let (number, body) = (1, message::Request::Append(entries(2..=2, 1)));
-    message::put(&mut octets, &message::Numbered { number, body }).unwrap();
+    message::put(&mut octets, &message::Envelope { number, body }).unwrap();
     connection.write_all(&octets).await.unwrap();
     hung_up(&mut connection).await;
     assert_eq!(*world.node.appended.lock().unwrap(), [1]);
@@ -329,7 +329,7 @@ async fn a_hello_and_then_silence_is_ended() {
             let mut octets = Vec::new();
             for number in 1..=pings {
                 let body = message::Request::Ping;
-                message::put(&mut octets, &message::Numbered { number, body }).unwrap();
+                message::put(&mut octets, &message::Envelope { number, body }).unwrap();
             }
             connection.write_all(&octets).await.unwrap();
             let mut rest = Vec::new();
@@ -348,7 +348,7 @@ async fn a_stranger_that_asks_no_more_is_left_and_a_server_is_not() {
         let mut connection = piped(&world, Purpose::Log).await;
         let mut octets = Vec::new();
         let (number, body) = (1, message::Request::Append(sign_of_life()));
-        message::put(&mut octets, &message::Numbered { number, body }).unwrap();
+        message::put(&mut octets, &message::Envelope { number, body }).unwrap();
         connection.write_all(&octets).await.unwrap();
         let mut rest = Vec::new();
         let ended = connection.read_to_end(&mut rest);

@@ -1,4 +1,4 @@
-//! Both sides over loopback sockets: the network as the consensus library uses it, and a node that
+//! Both sides over loopback sockets: the network as openraft uses it, and a node that
 //! keeps what it was told.
 //!
 //! Long, since every purpose of a connection is tried on the same two nodes.
@@ -26,11 +26,11 @@ use tokio::sync::watch;
 use super::counts::Refusal;
 use super::message::{First, Hello, Purpose, VERSION, Welcome};
 use super::*;
-use crate::raft::peer::{AskError, Failed, Introduction, Newest};
-use crate::raft::snapshots::{Image, Incoming};
+use crate::raft::peer::{AskError, Introduction, Newest, NodeFailure};
+use crate::raft::snapshots::{Image, PartialSnapshot};
 use crate::raft::types::Proposal;
 use crate::raft::{FreshError, ProposeError};
-use crate::rpc::Pending;
+use crate::rpc::BoxFuture;
 use crate::store::catalog::{Deregistration, Operation};
 use crate::store::{Command, Outcome, stored};
 use crate::types::{Consistency, Index};
@@ -92,7 +92,7 @@ impl Answers for Node {
     fn append(
         &self,
         request: AppendEntriesRequest<Types>,
-    ) -> Pending<'_, Result<AppendEntriesResponse<Types>, Failed>> {
+    ) -> BoxFuture<'_, Result<AppendEntriesResponse<Types>, NodeFailure>> {
         Box::pin(async move {
             if let Some(first) = request.entries.first() {
                 self.appended.lock().unwrap().push(first.log_id.index);
@@ -112,7 +112,7 @@ impl Answers for Node {
         &self,
         request: VoteRequest<Types>,
         before: bool,
-    ) -> Pending<'_, Result<VoteResponse<Types>, Failed>> {
+    ) -> BoxFuture<'_, Result<VoteResponse<Types>, NodeFailure>> {
         Box::pin(async move {
             Ok(VoteResponse::new(
                 request.vote,
@@ -122,8 +122,8 @@ impl Answers for Node {
         })
     }
 
-    fn incoming(&self, _: ServerId) -> Result<Incoming, Failed> {
-        Ok(Incoming::in_memory())
+    fn incoming(&self, _: ServerId) -> Result<PartialSnapshot, NodeFailure> {
+        Ok(PartialSnapshot::in_memory())
     }
 
     fn install(
@@ -131,7 +131,7 @@ impl Answers for Node {
         vote: VoteOf<Types>,
         _: SnapshotMetaOf<Types>,
         image: Image,
-    ) -> Pending<'_, Result<SnapshotResponse<Types>, Failed>> {
+    ) -> BoxFuture<'_, Result<SnapshotResponse<Types>, NodeFailure>> {
         Box::pin(async move {
             let mut octets = Vec::new();
             image.open().unwrap().read_to_end(&mut octets).unwrap();
@@ -143,17 +143,17 @@ impl Answers for Node {
     fn transfer(
         &self,
         request: TransferLeaderRequest<Types>,
-    ) -> Pending<'_, Result<TransferLeaderResponse<Types>, Failed>> {
+    ) -> BoxFuture<'_, Result<TransferLeaderResponse<Types>, NodeFailure>> {
         Box::pin(async move {
             if *request.to_node_id() == FOLLOWER {
                 Ok(Ok(()))
             } else {
-                Err(Failed("not me".to_owned()))
+                Err(NodeFailure("not me".to_owned()))
             }
         })
     }
 
-    fn propose(&self, commands: Vec<Bytes>) -> Pending<'_, Vec<Result<Outcome, ProposeError>>> {
+    fn propose(&self, commands: Vec<Bytes>) -> BoxFuture<'_, Vec<Result<Outcome, ProposeError>>> {
         Box::pin(async move {
             let result = |command: Bytes| {
                 if command == busy() {
@@ -166,7 +166,7 @@ impl Answers for Node {
         })
     }
 
-    fn read_index(&self, consistency: Consistency) -> Pending<'_, Result<Index, FreshError>> {
+    fn read_index(&self, consistency: Consistency) -> BoxFuture<'_, Result<Index, FreshError>> {
         Box::pin(async move {
             match consistency {
                 Consistency::Consistent => Err(FreshError::NotReady),
@@ -179,7 +179,7 @@ impl Answers for Node {
         *self.cluster.lock().unwrap()
     }
 
-    fn enter(&self, cluster: u128) -> Pending<'_, Result<(), Failed>> {
+    fn enter(&self, cluster: u128) -> BoxFuture<'_, Result<(), NodeFailure>> {
         Box::pin(async move {
             self.cluster.lock().unwrap().get_or_insert(cluster);
             Ok(())

@@ -1,7 +1,7 @@
 //! Servers that are not where the log has them, and strangers who say that they are one.
 
 use super::*;
-use crate::raft::{Identity, Standing};
+use crate::raft::{ClusterRelation, Identity};
 
 /// Long, so that its octets are in no message by chance.
 const SECRET: u128 = 0x1234_5678_9abc_def0_0fed_cba9_8765_4321;
@@ -80,9 +80,9 @@ async fn who_is_named_by_gossip_alone_hears_nothing_of_the_cluster() {
 #[tokio::test]
 async fn a_server_says_to_whoever_calls_it_how_it_stands_to_its_cluster() {
     for (theirs, expected) in [
-        (Some(SECRET), Standing::Proven),
-        (Some(SECRET + 1), Standing::Foreign),
-        (None, Standing::Free),
+        (Some(SECRET), ClusterRelation::Proven),
+        (Some(SECRET + 1), ClusterRelation::Foreign),
+        (None, ClusterRelation::Free),
     ] {
         let world = World::new(Some(SECRET), theirs).await;
         let identity = world.network.ask().identify(FOLLOWER, world.address).await;

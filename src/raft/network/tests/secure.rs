@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 
 use super::*;
-use crate::rpc::{Answered, Call, Config, Fault, Handlers, Listener, Service};
+use crate::rpc::{Call, CallResult, Config, Fault, Handlers, Listener, Service};
 use crate::tls::{Tls, TlsConfig};
 
 const SERVERS: &str = "server.dc1.consul";
@@ -15,11 +15,11 @@ const SERVERS: &str = "server.dc1.consul";
 struct Nothing;
 
 impl Service for Nothing {
-    fn call<'a>(&'a self, _: Call<'a>) -> Pending<'a, Answered> {
+    fn call<'a>(&'a self, _: Call<'a>) -> BoxFuture<'a, CallResult> {
         Box::pin(async { Err(Fault::Call("nothing".to_owned())) })
     }
 
-    fn snapshot<'a>(&'a self, _: &'a [u8]) -> Pending<'a, Vec<u8>> {
+    fn snapshot<'a>(&'a self, _: &'a [u8]) -> BoxFuture<'a, Vec<u8>> {
         Box::pin(async { Vec::new() })
     }
 }

@@ -6,7 +6,7 @@ use super::hostile::piped;
 use super::*;
 use crate::clock;
 use crate::raft::network::frame::{FRAME_OCTETS_MAX, FrameReader};
-use crate::raft::network::message::{self, Numbered, Octets, Request, Response};
+use crate::raft::network::message::{self, Envelope, Octets, Request, Response};
 use crate::raft::network::{link::Link, send};
 
 /// Longest wait for one part of a snapshot, on either side.
@@ -16,10 +16,10 @@ const SECOND: Duration = Duration::from_secs(1);
 /// Says something and waits for the answer.
 async fn ask(connection: &mut DuplexStream, number: u64, body: Request) -> Response {
     let mut octets = Vec::new();
-    message::put(&mut octets, &Numbered { number, body }).unwrap();
+    message::put(&mut octets, &Envelope { number, body }).unwrap();
     connection.write_all(&octets).await.unwrap();
     let frame = FrameReader::new(connection, FRAME_OCTETS_MAX).next().await;
-    let answer: Numbered<Response> = message::read(&frame.unwrap().unwrap()).unwrap();
+    let answer: Envelope<Response> = message::read(&frame.unwrap().unwrap()).unwrap();
     assert_eq!(answer.number, number);
     answer.body
 }
@@ -60,14 +60,14 @@ async fn speechless(connection: DuplexStream) {
     let (reading, mut writing) = tokio::io::split(connection);
     let mut reading = FrameReader::new(reading, FRAME_OCTETS_MAX);
     while let Ok(Some(frame)) = reading.next().await {
-        let Numbered { number, body } = message::read::<Numbered<Request>>(&frame).unwrap();
+        let Envelope { number, body } = message::read::<Envelope<Request>>(&frame).unwrap();
         let body = match body {
             Request::Ping => Response::Pong,
             Request::SnapshotBegin => Response::SnapshotPart,
             _ => continue,
         };
         let mut octets = Vec::new();
-        message::put(&mut octets, &Numbered { number, body }).unwrap();
+        message::put(&mut octets, &Envelope { number, body }).unwrap();
         writing.write_all(&octets).await.unwrap();
     }
 }
@@ -104,7 +104,7 @@ async fn signs_of_life_alone_hold_no_place_however_they_come() {
     let ping = |number| {
         let mut octets = Vec::new();
         let body = Request::Ping;
-        message::put(&mut octets, &Numbered { number, body }).unwrap();
+        message::put(&mut octets, &Envelope { number, body }).unwrap();
         octets
     };
     let start = clock::now();

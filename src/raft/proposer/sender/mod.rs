@@ -12,9 +12,9 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::{Brought, Caller, Queued};
+use super::{Brought, Caller, QueuedCommand};
 use crate::raft::ProposeError;
-use crate::raft::node::{Core, Fate, Way};
+use crate::raft::node::{Core, Destination, SubmitError};
 use crate::raft::peer::AskError;
 use crate::raft::status::Role;
 use crate::raft::types::ServerId;
@@ -30,7 +30,7 @@ const THERE_MAX: usize = 4;
 /// Longest wait, after another server has carried a command out, until it is applied here too.
 const APPLIED_HERE: Duration = Duration::from_millis(100);
 
-type Outcomes = Vec<Result<Outcome, Fate>>;
+type Outcomes = Vec<Result<Outcome, SubmitError>>;
 
 pub(super) struct Sender {
     core: Core,
@@ -46,14 +46,14 @@ pub(super) struct Sender {
 /// What goes together.
 #[derive(Default)]
 struct Batch {
-    own: Vec<Queued>,
+    own: Vec<QueuedCommand>,
     brought: Vec<Brought>,
 }
 
 /// What has come of the commands of this server's own callers.
-struct Answered {
+struct OwnOutcomes {
     epoch: u64,
-    own: Vec<(Caller, Result<Outcome, Fate>)>,
+    own: Vec<(Caller, Result<Outcome, SubmitError>)>,
 }
 
 impl Batch {
@@ -84,25 +84,25 @@ impl Sender {
     /// Until nobody can propose any more.
     pub(super) async fn run(
         mut self,
-        mut queued: mpsc::Receiver<Queued>,
+        mut queued: mpsc::Receiver<QueuedCommand>,
         mut brought: mpsc::Receiver<Brought>,
     ) {
         let core = self.core.clone();
-        let (mut under_way, mut decided) = (FuturesUnordered::new(), FuturesUnordered::new());
+        let (mut under_way, mut committed) = (FuturesUnordered::new(), FuturesUnordered::new());
         let mut status = core.status.subscribe();
         let mut batch = Batch::default();
         loop {
             let takes = self.has_room() && under_way.len() < BATCHES_MAX;
             tokio::select! {
                 Some(answered) = under_way.next() => {
-                    let answered: Answered = answered;
+                    let answered: OwnOutcomes = answered;
                     if answered.epoch == self.epoch {
                         self.to_leader -= 1;
                     }
-                    decided.push(answer(&core, answered.own));
+                    committed.push(answer(&core, answered.own));
                     continue;
                 }
-                Some(()) = decided.next() => continue,
+                Some(()) = committed.next() => continue,
                 // Batches that are lost with a leader do not keep others from the next one.
                 _ = status.changed() => continue,
                 count = queued.recv_many(&mut batch.own, self.batch_length_max), if takes => {
@@ -128,9 +128,9 @@ impl Sender {
     /// Whether another batch may be under way.
     fn has_room(&mut self) -> bool {
         let (leader, most) = match self.core.way() {
-            Way::Here => (Some(self.core.id), HERE_MAX),
-            Way::There(leader, _) => (Some(leader), THERE_MAX),
-            Way::Nowhere => (None, BATCHES_MAX),
+            Destination::Here => (Some(self.core.id), HERE_MAX),
+            Destination::There(leader, _) => (Some(leader), THERE_MAX),
+            Destination::Nowhere => (None, BATCHES_MAX),
         };
         if leader != self.leader {
             self.leader = leader;
@@ -144,7 +144,7 @@ impl Sender {
     fn gather(
         &self,
         batch: &mut Batch,
-        queued: &mut mpsc::Receiver<Queued>,
+        queued: &mut mpsc::Receiver<QueuedCommand>,
         brought: &mut mpsc::Receiver<Brought>,
     ) {
         while batch.len() < self.batch_length_max
@@ -161,8 +161,8 @@ impl Sender {
 }
 
 /// Gives callers their outcomes, once they find here what they have written.
-async fn answer(core: &Core, answered: Vec<(Caller, Result<Outcome, Fate>)>) {
-    let index = |(_, result): &(_, Result<Outcome, Fate>)| match result {
+async fn answer(core: &Core, answered: Vec<(Caller, Result<Outcome, SubmitError>)>) {
+    let index = |(_, result): &(_, Result<Outcome, SubmitError>)| match result {
         Ok(Outcome::Applied { index, .. }) => Some(*index),
         _ => None,
     };
@@ -175,10 +175,10 @@ async fn answer(core: &Core, answered: Vec<(Caller, Result<Outcome, Fate>)>) {
 }
 
 /// Gives a batch to whoever leads. Those who have brought something get their outcomes.
-async fn send(core: &Core, epoch: u64, batch: Batch) -> Answered {
+async fn send(core: &Core, epoch: u64, batch: Batch) -> OwnOutcomes {
     let way = core.way();
-    let sent = !matches!(way, Way::Nowhere);
-    let split = |queued: Queued| {
+    let sent = !matches!(way, Destination::Nowhere);
+    let split = |queued: QueuedCommand| {
         let mut caller = queued.caller;
         caller.sent = sent;
         (queued.command, caller)
@@ -186,7 +186,7 @@ async fn send(core: &Core, epoch: u64, batch: Batch) -> Answered {
     let (mut commands, callers): (Vec<_>, Vec<_>) = batch.own.into_iter().map(split).unzip();
     let mut waiting = Vec::with_capacity(batch.brought.len());
     for brought in batch.brought {
-        if matches!(way, Way::Here) {
+        if matches!(way, Destination::Here) {
             waiting.push((brought.commands.len(), brought.answer));
             commands.extend(brought.commands);
         } else {
@@ -194,49 +194,49 @@ async fn send(core: &Core, epoch: u64, batch: Batch) -> Answered {
             drop(
                 brought
                     .answer
-                    .send(vec![Err(Fate::NotLeading); brought.commands.len()]),
+                    .send(vec![Err(SubmitError::NotLeading); brought.commands.len()]),
             );
         }
     }
     let count = commands.len();
     let mut results = carry_out(core, way, commands).await;
-    results.resize(count, Err(Fate::Unknown));
+    results.resize(count, Err(SubmitError::Unknown));
     let mut results = results.into_iter();
     let own = callers.into_iter().zip(results.by_ref()).collect();
     for (count, answer) in waiting {
         // Whoever has brought it may not listen any more.
         drop(answer.send(results.by_ref().take(count).collect()));
     }
-    Answered { epoch, own }
+    OwnOutcomes { epoch, own }
 }
 
-async fn carry_out(core: &Core, way: Way, commands: Vec<Bytes>) -> Outcomes {
+async fn carry_out(core: &Core, way: Destination, commands: Vec<Bytes>) -> Outcomes {
     let count = commands.len();
     match way {
-        Way::Here => core.submit(commands).await,
-        Way::There(leader, address) if count > 0 => {
+        Destination::Here => core.submit(commands).await,
+        Destination::There(leader, address) if count > 0 => {
             let asked = core.asks.propose(leader, address, commands);
             match timeout(core.deadline, asked).await {
                 Ok(Ok(results)) => results.into_iter().map(fate).collect(),
-                Ok(Err(AskError::NotSent(_))) => vec![Err(Fate::NotLeading); count],
+                Ok(Err(AskError::NotSent(_))) => vec![Err(SubmitError::NotLeading); count],
                 Ok(Err(AskError::Unknown(_))) | Err(_) => Vec::new(),
             }
         }
-        Way::Nowhere if core.status.borrow().role == Role::Stopped => {
-            vec![Err(Fate::Stopped); count]
+        Destination::Nowhere if core.status.borrow().role == Role::Stopped => {
+            vec![Err(SubmitError::Stopped); count]
         }
-        Way::There(..) | Way::Nowhere => vec![Err(Fate::NotLeading); count],
+        Destination::There(..) | Destination::Nowhere => vec![Err(SubmitError::NotLeading); count],
     }
 }
 
 /// What another server says of a command. It has done nothing unless it says so, or does not know.
-fn fate(result: Result<Outcome, ProposeError>) -> Result<Outcome, Fate> {
+fn fate(result: Result<Outcome, ProposeError>) -> Result<Outcome, SubmitError> {
     result.map_err(|error| match error {
         ProposeError::NoLeader | ProposeError::Busy { .. } | ProposeError::NoRoom => {
-            Fate::NotLeading
+            SubmitError::NotLeading
         }
         // Whoever forwards checks the size first, so this is another limit than our own.
-        ProposeError::Deadline { .. } | ProposeError::TooLarge { .. } => Fate::Unknown,
+        ProposeError::Deadline { .. } | ProposeError::TooLarge { .. } => SubmitError::Unknown,
     })
 }
 

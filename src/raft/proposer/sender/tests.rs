@@ -6,10 +6,10 @@ use tokio::sync::{oneshot, watch};
 use super::*;
 use crate::metrics::Metrics;
 use crate::raft::peer::Asks;
-use crate::raft::proposer::Porter;
+use crate::raft::proposer::ForwardInbox;
 use crate::raft::status::Status;
 use crate::raft::{self, FreshError, Identity, Raft};
-use crate::rpc::Pending;
+use crate::rpc::BoxFuture;
 use crate::store::catalog::{Deregistration, Operation};
 use crate::store::{Command, open_server, stored};
 use crate::task::Tasks;
@@ -24,7 +24,7 @@ impl Asks for Silent {
         leader: ServerId,
         _: SocketAddr,
         commands: Vec<Bytes>,
-    ) -> Pending<'_, Result<Vec<Result<Outcome, ProposeError>>, AskError>> {
+    ) -> BoxFuture<'_, Result<Vec<Result<Outcome, ProposeError>>, AskError>> {
         self.0.try_send((leader, commands.len())).unwrap();
         Box::pin(std::future::pending())
     }
@@ -34,15 +34,15 @@ impl Asks for Silent {
         _: ServerId,
         _: SocketAddr,
         _: Consistency,
-    ) -> Pending<'_, Result<Result<Index, FreshError>, AskError>> {
+    ) -> BoxFuture<'_, Result<Result<Index, FreshError>, AskError>> {
         Box::pin(std::future::pending())
     }
 
-    fn is_in_cluster(&self, _: SocketAddr) -> Pending<'_, std::io::Result<bool>> {
+    fn is_in_cluster(&self, _: SocketAddr) -> BoxFuture<'_, std::io::Result<bool>> {
         Box::pin(std::future::pending())
     }
 
-    fn identify(&self, _: ServerId, _: SocketAddr) -> Pending<'_, std::io::Result<Identity>> {
+    fn identify(&self, _: ServerId, _: SocketAddr) -> BoxFuture<'_, std::io::Result<Identity>> {
         Box::pin(std::future::pending())
     }
 }
@@ -67,14 +67,17 @@ fn command() -> Bytes {
     ))
 }
 
-fn queued() -> (Queued, oneshot::Receiver<Result<Outcome, Fate>>) {
+fn queued() -> (
+    QueuedCommand,
+    oneshot::Receiver<Result<Outcome, SubmitError>>,
+) {
     let (answer, outcome) = oneshot::channel();
     let caller = Caller {
         answer: Some(answer),
         sent: false,
     };
     let command = command();
-    (Queued { command, caller }, outcome)
+    (QueuedCommand { command, caller }, outcome)
 }
 
 #[tokio::test]
@@ -129,12 +132,15 @@ async fn what_others_bring_is_not_brought_further() {
     core.status = watch::channel(following(2)).0;
     let (_queue, waiting) = mpsc::channel(1);
     let (porter, brought) = mpsc::channel(1);
-    let porter = Porter(porter);
+    let porter = ForwardInbox(porter);
     let results = tokio::select! {
         () = Sender::new(core, 512).run(waiting, brought) => panic!("it has ended"),
         results = porter.bring(vec![command(); 2]) => results,
     };
-    assert_eq!(results, [Err(Fate::NotLeading), Err(Fate::NotLeading)]);
+    assert_eq!(
+        results,
+        [Err(SubmitError::NotLeading), Err(SubmitError::NotLeading)]
+    );
     assert!(batches.try_recv().is_err());
     assert!(tasks.stop(Duration::from_secs(10)).await);
 }
@@ -146,7 +152,7 @@ async fn everybody_gets_the_outcomes_of_their_own_commands() {
     let core = raft.node.core.clone();
     let (queue, waiting) = mpsc::channel(4);
     let (porter, brought) = mpsc::channel(1);
-    let porter = Porter(porter);
+    let porter = ForwardInbox(porter);
     let ((first, one), (second, two)) = (queued(), queued());
     assert!(queue.send(first).await.is_ok());
     assert!(queue.send(second).await.is_ok());
@@ -158,7 +164,7 @@ async fn everybody_gets_the_outcomes_of_their_own_commands() {
     };
     let ours = [one.unwrap(), two.unwrap()];
     let mut all: Vec<_> = ours.iter().chain(&theirs).cloned().collect();
-    let index = |outcome: &Result<Outcome, Fate>| match outcome {
+    let index = |outcome: &Result<Outcome, SubmitError>| match outcome {
         Ok(Outcome::Applied { index, .. }) => index.0,
         other => panic!("{other:?}"),
     };

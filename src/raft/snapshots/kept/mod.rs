@@ -13,7 +13,7 @@ use crate::raft::log_store::room;
 use crate::raft::types::Types;
 use crate::store::State;
 
-use super::{Image, ImageError, Incoming, Partial, Place, To, remove};
+use super::{Image, ImageError, Partial, PartialSnapshot, Place, To, remove};
 
 const SUFFIX: &str = "snapshot";
 const PARTIAL: &str = "partial";
@@ -46,7 +46,7 @@ struct Shared {
     number: AtomicU64,
     files: Mutex<Files>,
     /// The one that was read before it is installed, so that it is not read twice.
-    checked: Mutex<Option<Loaded>>,
+    checked: Mutex<Option<LoadedSnapshot>>,
 }
 
 #[derive(Debug, Default)]
@@ -59,7 +59,7 @@ struct Files {
 
 /// A snapshot that could be read whole.
 #[derive(Debug)]
-pub(in crate::raft) struct Loaded {
+pub(in crate::raft) struct LoadedSnapshot {
     /// What it is a picture of.
     pub(in crate::raft) meta: SnapshotMetaOf<Types>,
     /// The picture.
@@ -74,7 +74,7 @@ impl Kept {
     /// [`KeptError`]; a damaged snapshot is none: it is named in the log and passed over.
     pub(in crate::raft) fn open(
         directory: Option<&Path>,
-    ) -> Result<(Self, Option<Loaded>), KeptError> {
+    ) -> Result<(Self, Option<LoadedSnapshot>), KeptError> {
         let directory = directory.map(|directory| directory.join("snapshots"));
         let found = match &directory {
             None => Vec::new(),
@@ -100,7 +100,7 @@ impl Kept {
             match read {
                 Ok((meta, state)) => {
                     files.images.insert(0, (meta.clone(), image));
-                    newest = newest.or_else(|| state.map(|state| Loaded { meta, state }));
+                    newest = newest.or_else(|| state.map(|state| LoadedSnapshot { meta, state }));
                 }
                 Err(error) => tracing::error!(
                     "snapshot {} is passed over, an older one and the log take its place: {error}",
@@ -146,7 +146,7 @@ impl Kept {
     ///
     /// # Errors
     /// The file cannot be made.
-    pub(in crate::raft) fn outgoing(&self) -> io::Result<Incoming> {
+    pub(in crate::raft) fn outgoing(&self) -> io::Result<PartialSnapshot> {
         self.partial(None, u64::MAX)
     }
 
@@ -155,7 +155,7 @@ impl Kept {
     ///
     /// # Errors
     /// The file cannot be made, or another one is being received.
-    pub(in crate::raft) fn incoming(&self, leads: bool) -> io::Result<Incoming> {
+    pub(in crate::raft) fn incoming(&self, leads: bool) -> io::Result<PartialSnapshot> {
         let mut receiving = lock(&self.0.receiving);
         if let Some(other) = receiving.upgrade() {
             if !leads {
@@ -173,7 +173,7 @@ impl Kept {
         self.partial(Some(place), octets_max)
     }
 
-    fn partial(&self, place: Option<Arc<Place>>, octets_max: u64) -> io::Result<Incoming> {
+    fn partial(&self, place: Option<Arc<Place>>, octets_max: u64) -> io::Result<PartialSnapshot> {
         let to = match &self.0.directory {
             None => To::Memory(Vec::new()),
             Some(directory) => {
@@ -182,7 +182,7 @@ impl Kept {
                 To::Disk(Partial::create(path)?)
             }
         };
-        Ok(Incoming {
+        Ok(PartialSnapshot {
             to,
             octets: 0,
             octets_max,
@@ -205,12 +205,15 @@ impl Kept {
         if found != *meta || state.applied().0 > last {
             return Err(ImageError::Another);
         }
-        *lock(&self.0.checked) = Some(Loaded { meta: found, state });
+        *lock(&self.0.checked) = Some(LoadedSnapshot { meta: found, state });
         Ok(())
     }
 
     /// What [`Kept::check`] has read last, if it is of that position.
-    pub(in crate::raft) fn take_checked(&self, meta: &SnapshotMetaOf<Types>) -> Option<Loaded> {
+    pub(in crate::raft) fn take_checked(
+        &self,
+        meta: &SnapshotMetaOf<Types>,
+    ) -> Option<LoadedSnapshot> {
         let checked = lock(&self.0.checked).take();
         checked.filter(|checked| checked.meta == *meta)
     }

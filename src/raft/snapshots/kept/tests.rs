@@ -23,7 +23,7 @@ impl Directory {
         names
     }
 
-    fn open(&self) -> (Kept, Option<Loaded>) {
+    fn open(&self) -> (Kept, Option<LoadedSnapshot>) {
         Kept::open(Some(&self.0)).unwrap()
     }
 }

@@ -32,7 +32,7 @@ async fn connections_that_are_for_nothing_known_are_closed_and_counted() {
     let mut tls_only = config();
     tls_only.tls_only = true;
     let served = Served::start(tls_only);
-    for first in [octet::CALLS, octet::SESSION, octet::SNAPSHOT] {
+    for first in [octet::CALLS, octet::MUX, octet::SNAPSHOT] {
         let mut stream = served.connect(&[first]).await;
         assert_eq!(rest(&mut stream).await, b"");
     }
@@ -161,14 +161,14 @@ async fn requests_of_one_address_wait_for_memory_and_leave_some_to_others() {
 }
 
 #[tokio::test]
-async fn one_address_has_so_many_streams_over_its_sessions_and_one_more_is_reset() {
+async fn one_address_has_so_many_streams_over_its_muxes_and_one_more_is_reset() {
     let mut served = Served::start(config());
     Arc::get_mut(&mut served.server).unwrap().streams = Shares::new(3, 1);
     let park = request(1, "Test.Park", b"\x80");
-    let mut first = served.duplex(&[octet::SESSION]).await;
+    let mut first = served.duplex(&[octet::MUX]).await;
     first.write_all(&frame(0, SYN, 1, &park)).await.unwrap();
     served.parked(1).await;
-    let mut second = served.duplex(&[octet::SESSION]).await;
+    let mut second = served.duplex(&[octet::MUX]).await;
     second.write_all(&frame(0, SYN, 1, &park)).await.unwrap();
     assert_eq!(next_frame(&mut second).await, (1, RST, 1, vec![]));
     assert_eq!(served.counts.streams_refused.get(), 1);

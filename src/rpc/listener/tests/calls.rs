@@ -3,9 +3,9 @@
 use super::*;
 use crate::rpc::serve::Carrier;
 
-/// A session with one stream that a request opens.
-async fn session(served: &Served, requests: &[u8]) -> TcpStream {
-    let mut stream = served.connect(&[octet::SESSION]).await;
+/// A mux with one stream that a request opens.
+async fn mux(served: &Served, requests: &[u8]) -> TcpStream {
+    let mut stream = served.connect(&[octet::MUX]).await;
     stream.write_all(&frame(0, SYN, 1, requests)).await.unwrap();
     stream
 }
@@ -48,7 +48,7 @@ async fn a_caller_that_has_finished_is_still_answered() {
     let served = Served::start(config());
     let call = request(1, "Test.Echo", b"\x05");
     let expected = response(1, "Test.Echo", "", b"\x05");
-    let mut stream = served.connect(&[octet::SESSION]).await;
+    let mut stream = served.connect(&[octet::MUX]).await;
     stream
         .write_all(&frame(0, SYN | FIN, 1, &call))
         .await
@@ -69,7 +69,7 @@ async fn a_call_that_is_none_is_answered_and_ends_its_stream_alone() {
     // Octets after it are not served, nor do they take the answer from the caller.
     calls.extend(request(2, "Test.Echo", b"\x80"));
     let expected = response(1, "No.No", error, b"\x80");
-    let mut stream = session(&served, &calls).await;
+    let mut stream = mux(&served, &calls).await;
     assert_eq!(next_frame(&mut stream).await, answer(1, expected.clone()));
     assert_eq!(next_frame(&mut stream).await, (1, FIN, 1, vec![]));
     let other = frame(0, SYN, 3, &request(1, "Test.Echo", b"\x05"));
@@ -98,7 +98,7 @@ async fn a_request_that_cannot_be_read_or_is_too_long_is_named_and_ends_its_stre
         let call = request(3, "Test.Echo", body);
         let error = format!("codec.decoder: {reason}");
         let expected = response(3, "Test.Echo", &error, b"\x80");
-        let mut stream = session(&served, &call).await;
+        let mut stream = mux(&served, &call).await;
         assert_eq!(next_frame(&mut stream).await, answer(1, expected.clone()));
         assert_eq!(next_frame(&mut stream).await, (1, FIN, 1, vec![]));
         let mut plain = served.connect(&[octet::CALLS]).await;
@@ -112,10 +112,10 @@ async fn a_request_that_cannot_be_read_or_is_too_long_is_named_and_ends_its_stre
 }
 
 #[tokio::test]
-async fn calls_end_with_their_stream_session_and_connection() {
+async fn calls_end_with_their_stream_mux_and_connection() {
     let mut served = Served::start(config());
     let park = request(1, "Test.Park", b"\x80");
-    let mut stream = session(&served, &park).await;
+    let mut stream = mux(&served, &park).await;
     stream.write_all(&frame(0, SYN, 3, &park)).await.unwrap();
     served.parked(2).await;
     // A stream that is reset.
@@ -128,7 +128,7 @@ async fn calls_end_with_their_stream_session_and_connection() {
     stream.write_all(&echo).await.unwrap();
     next_frame(&mut stream).await;
     assert_eq!(*served.parked.borrow(), 1);
-    // A session that ends.
+    // A mux that ends.
     drop(stream);
     served.parked(0).await;
     // A connection that is reset.
@@ -144,7 +144,7 @@ async fn calls_end_with_their_stream_session_and_connection() {
 #[tokio::test]
 async fn a_panic_of_the_service_resets_its_stream_alone() {
     let mut served = Served::start(config());
-    let mut stream = session(&served, &request(1, "Test.Park", b"\x80")).await;
+    let mut stream = mux(&served, &request(1, "Test.Park", b"\x80")).await;
     served.parked(1).await;
     let panics = frame(0, SYN, 3, &request(1, "Test.Panic", b"\x80"));
     stream.write_all(&panics).await.unwrap();
@@ -193,7 +193,7 @@ async fn a_call_that_waits_takes_little_memory() {
     let peer = SocketAddr::from(([127, 0, 0, 1], 1));
     let (source, (_near, far)) = (served.server.source(peer, false), duplex(100));
     let serving = served.server.calls.serve(far, &source, Carrier::Stream);
-    // In all a stream that waits takes this, its request, and what the runtime and the session need
+    // In all a stream that waits takes this, its request, and what the runtime and the mux need
     // for it, which is as much again.
     let octets = size_of_val(&serving);
     assert!(octets < 1_200, "{octets}");

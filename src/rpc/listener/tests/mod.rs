@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 use super::*;
 use crate::rpc::codec::{RequestHeader, ResponseHeader};
-use crate::rpc::{Answered, Call, Fault, octet};
+use crate::rpc::{Call, CallResult, Fault, octet};
 
 /// Longest wait for what must come at once.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -33,7 +33,7 @@ impl Drop for Parked<'_> {
 }
 
 impl TestService {
-    async fn park(&self) -> Answered {
+    async fn park(&self) -> CallResult {
         self.parked.send_modify(|parked| *parked += 1);
         let _parked = Parked(&self.parked);
         std::future::pending().await
@@ -41,7 +41,7 @@ impl TestService {
 }
 
 impl Service for TestService {
-    fn call<'a>(&'a self, call: Call<'a>) -> Pending<'a, Answered> {
+    fn call<'a>(&'a self, call: Call<'a>) -> BoxFuture<'a, CallResult> {
         Box::pin(async move {
             match call.method {
                 "Test.Echo" => Ok(call.body.to_vec()),
@@ -55,7 +55,7 @@ impl Service for TestService {
         })
     }
 
-    fn snapshot<'a>(&'a self, request: &'a [u8]) -> Pending<'a, Vec<u8>> {
+    fn snapshot<'a>(&'a self, request: &'a [u8]) -> BoxFuture<'a, Vec<u8>> {
         Box::pin(async move { [b"\x92\x01", request].concat() })
     }
 }
@@ -144,7 +144,7 @@ impl Served {
         );
     }
 
-    /// Whether a new connection and a new session answer.
+    /// Whether a new connection and a new mux answer.
     async fn assert_answers(&self) {
         let mut plain = self.connect(&[octet::CALLS]).await;
         plain
@@ -193,7 +193,7 @@ async fn rest(stream: &mut (impl AsyncRead + Unpin)) -> Vec<u8> {
     octets
 }
 
-/// A frame of a session.
+/// A frame of a mux.
 fn frame(kind: u8, flags: u16, stream: u32, payload: &[u8]) -> Vec<u8> {
     let mut octets = vec![0, kind];
     octets.extend(flags.to_be_bytes());

@@ -8,7 +8,7 @@ use super::*;
 fn conversation() -> impl Strategy<Value = (u8, Vec<Vec<u8>>)> {
     let first = prop_oneof![
         Just(octet::CALLS),
-        Just(octet::SESSION),
+        Just(octet::MUX),
         Just(octet::SNAPSHOT),
         Just(octet::TLS),
         any::<u8>(),
@@ -46,14 +46,14 @@ fn arbitrary_octets_harm_no_other_connection_and_no_other_stream() {
                 let _ = stream.write_all(part).await;
             }
             served.assert_answers().await;
-            // Inside a stream of a session, beside another one.
-            let mut session = served.connect(&[octet::SESSION]).await;
+            // Inside a stream of a mux, beside another one.
+            let mut mux = served.connect(&[octet::MUX]).await;
             let octets = parts.concat();
-            session.write_all(&frame(0, 1, 1, &octets)).await.unwrap();
+            mux.write_all(&frame(0, 1, 1, &octets)).await.unwrap();
             let echo = request(9, "Test.Echo", b"\x05");
-            session.write_all(&frame(0, 1, 3, &echo)).await.unwrap();
+            mux.write_all(&frame(0, 1, 3, &echo)).await.unwrap();
             loop {
-                let frame = next_frame(&mut session).await;
+                let frame = next_frame(&mut mux).await;
                 if frame.2 == 3 {
                     let expected = response(9, "Test.Echo", "", b"\x05");
                     assert_eq!(frame, (0, 0, 3, expected));

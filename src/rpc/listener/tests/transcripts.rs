@@ -36,8 +36,8 @@ fn octets(hex: &str) -> Vec<u8> {
 }
 
 /// Compares what comes with what was recorded.
-async fn expect(stream: &mut TcpStream, session: bool, recorded: &[u8]) {
-    if !session {
+async fn expect(stream: &mut TcpStream, mux: bool, recorded: &[u8]) {
+    if !mux {
         assert_eq!(take(stream, recorded.len()).await, recorded);
         return;
     }
@@ -54,7 +54,7 @@ async fn expect(stream: &mut TcpStream, session: bool, recorded: &[u8]) {
 
 async fn replay(served: &Served, name: &str, steps: &[(bool, String)]) {
     let mut stream = TcpStream::connect(served.address).await.unwrap();
-    let session = steps[0].1 == "04";
+    let mux = steps[0].1 == "04";
     for (sent, hex) in steps {
         if *sent {
             // The server may have ended the connection at what came before.
@@ -65,7 +65,7 @@ async fn replay(served: &Served, name: &str, steps: &[(bool, String)]) {
             let go_away = last.get(..2) == Some(&[0, 3]) && last.len() == 12;
             assert!(last.is_empty() || go_away, "{name}: {last:?}");
         } else {
-            expect(&mut stream, session, &octets(hex)).await;
+            expect(&mut stream, mux, &octets(hex)).await;
         }
     }
     if DEFECTS.contains(&name) {

@@ -1,4 +1,4 @@
-//! The protocol of a session, without I/O: what frames and holders of streams do to it, and which
+//! The protocol of a mux, without I/O: what frames and holders of streams do to it, and which
 //! frames are due.
 //!
 //! **Invariant**: a stream is in the table as long as somebody holds it or the peer is owed a frame
@@ -18,7 +18,7 @@ use tokio::io::ReadBuf;
 use tokio_util::sync::CancellationToken;
 
 use super::control::Control;
-use super::entry::{Entry, Released, Tallies};
+use super::entry::{Entry, ReleaseAction, Tallies};
 use super::frame::{Flags, Header, Kind, Violation};
 use super::shared::Wakes;
 
@@ -68,11 +68,11 @@ pub(super) enum Output {
     Some,
     /// Nothing at the moment.
     Nothing,
-    /// Nothing any more: nobody can use the session.
+    /// Nothing any more: nobody can use the mux.
     Done,
 }
 
-/// A session.
+/// A mux.
 #[derive(Debug)]
 pub(super) struct State {
     side: Side,
@@ -104,7 +104,7 @@ pub(super) struct State {
 }
 
 impl State {
-    /// A session without streams, of which each may fill its window.
+    /// A mux without streams, of which each may fill its window.
     pub(super) fn new(side: Side) -> Self {
         Self {
             side,
@@ -139,7 +139,7 @@ impl State {
         std::mem::take(&mut self.wakes)
     }
 
-    /// The session has ended: all streams are void, but what they received can still be read.
+    /// The mux has ended: all streams are void, but what they received can still be read.
     pub(super) fn end(&mut self) {
         self.ended = true;
         self.next = None;
@@ -334,7 +334,7 @@ impl State {
     /// Opens a stream.
     ///
     /// # Errors
-    /// The session has ended, the peer takes no more, or all numbers were used.
+    /// The mux has ended, the peer takes no more, or all numbers were used.
     pub(super) fn open(&mut self) -> io::Result<u32> {
         let Some(stream) = self.next else {
             return Err(io::Error::new(
@@ -418,8 +418,8 @@ impl State {
         let released = entry.release(&mut self.wakes);
         self.held = self.held.saturating_sub(1);
         match released {
-            Released::Reset if !self.ended => self.enqueue(stream),
-            Released::Abandoned if !self.ended => self.abandon(stream),
+            ReleaseAction::Reset if !self.ended => self.enqueue(stream),
+            ReleaseAction::Abandoned if !self.ended => self.abandon(stream),
             _ => self.remove(stream),
         }
         if self.held == 0 && !self.openers {

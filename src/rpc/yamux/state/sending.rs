@@ -1,4 +1,4 @@
-//! What a session sends: pings, and the frames that are due, in turn.
+//! What a mux sends: pings, and the frames that are due, in turn.
 
 use std::task::Waker;
 

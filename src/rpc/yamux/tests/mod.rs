@@ -1,4 +1,4 @@
-//! Sessions, seen from their connection and their streams. Time stands still, and goes on when
+//! Muxes, seen from their connection and their streams. Time stands still, and goes on when
 //! nobody has anything to do.
 
 mod holders;
@@ -18,7 +18,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::driver::Driver;
 use super::shared::Shared;
 use super::state::{Side, State};
-use super::{Opener, SessionEnd, Settings, Stream};
+use super::{MuxEnd, Opener, Settings, Stream};
 use crate::task::Tasks;
 
 const DATA: u8 = 0;
@@ -149,12 +149,12 @@ impl Peer {
     }
 }
 
-/// An accepting session and its peer.
+/// An accepting mux and its peer.
 struct Accepting {
     peer: Peer,
     shared: Arc<Shared>,
     opened: mpsc::Receiver<Stream>,
-    end: oneshot::Receiver<SessionEnd>,
+    end: oneshot::Receiver<MuxEnd>,
     _tasks: Tasks,
 }
 
@@ -213,7 +213,7 @@ impl Accepting {
     }
 }
 
-/// An opening session and its peer.
+/// An opening mux and its peer.
 struct Opening {
     peer: Peer,
     opener: Opener,

@@ -51,7 +51,7 @@ fn act() -> impl Strategy<Value = Act> {
     ]
 }
 
-/// A session, the streams that are held, and one more thing that happens.
+/// A mux, the streams that are held, and one more thing that happens.
 fn step(state: &mut State, held: &mut Vec<u32>, act: Act, of: usize) {
     let waker = std::task::Waker::noop();
     let cx = std::task::Context::from_waker(waker);
@@ -85,7 +85,7 @@ fn step(state: &mut State, held: &mut Vec<u32>, act: Act, of: usize) {
     drop(state.take_wakes());
 }
 
-fn session(side: Side, events: Vec<(Vec<u8>, Act, usize)>) {
+fn mux(side: Side, events: Vec<(Vec<u8>, Act, usize)>) {
     let mut state = State::new(side);
     let mut receiver = Receiver::new();
     let mut held = Vec::new();
@@ -117,17 +117,17 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn nothing_that_comes_makes_an_accepting_session_panic_or_grow(
+    fn nothing_that_comes_makes_an_accepting_mux_panic_or_grow(
         events in prop::collection::vec((octets(), act(), any::<usize>()), 0..60),
     ) {
-        session(Side::Accepting { streams_max: 4 }, events);
+        mux(Side::Accepting { streams_max: 4 }, events);
     }
 
     #[test]
-    fn nothing_that_comes_makes_an_opening_session_panic_or_grow(
+    fn nothing_that_comes_makes_an_opening_mux_panic_or_grow(
         events in prop::collection::vec((octets(), act(), any::<usize>()), 0..60),
     ) {
-        session(Side::Opening, events);
+        mux(Side::Opening, events);
     }
 
     #[test]
@@ -159,11 +159,11 @@ async fn random_connections_end_or_go_on_without_a_panic() {
         let tree = prop::collection::vec(octets(), 0..20)
             .new_tree(&mut runner)
             .unwrap();
-        let mut session = Accepting::start(settings());
-        let _ = session.peer.0.write_all(&tree.current().concat()).await;
-        let _ = session.peer.octets().await;
-        drop(session.peer);
+        let mut mux = Accepting::start(settings());
+        let _ = mux.peer.0.write_all(&tree.current().concat()).await;
+        let _ = mux.peer.octets().await;
+        drop(mux.peer);
         // Had the driver panicked, there would be no reason.
-        session.end.await.unwrap();
+        mux.end.await.unwrap();
     }
 }

@@ -1,4 +1,4 @@
-//! Two of our sessions with each other.
+//! Two of our muxes with each other.
 
 use proptest::prelude::*;
 use tokio::io::{ReadHalf, WriteHalf, split};
@@ -6,7 +6,7 @@ use tokio::io::{ReadHalf, WriteHalf, split};
 use super::*;
 use crate::rpc::yamux::serve;
 
-/// A pair of sessions over a connection that holds so many octets; each stream that one opens comes
+/// A pair of muxes over a connection that holds so many octets; each stream that one opens comes
 /// out of the other.
 struct Pair {
     opener: Opener,
@@ -131,12 +131,12 @@ async fn streams_that_nobody_reads_hold_nobody_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sessions_work_from_many_threads_at_once() {
+async fn muxes_work_from_many_threads_at_once() {
     exchange(10_000, &[50_000; 100], 3_000, 3).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_sessions_keep_each_other_alive() {
+async fn two_muxes_keep_each_other_alive() {
     let mut pair = Pair::start(1_024);
     let (mut near, mut far) = pair.open().await;
     tokio::time::sleep(Duration::from_secs(24 * 3_600)).await;

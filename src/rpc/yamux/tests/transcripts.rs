@@ -1,4 +1,4 @@
-//! Connections recorded with the reference. Where its sessions die of what one stream does, ours
+//! Connections recorded with the reference. Where its muxes die of what one stream does, ours
 //! go on.
 
 use std::collections::BTreeMap;
@@ -47,14 +47,14 @@ fn octets(text: &str) -> Vec<u8> {
     octets
 }
 
-fn sessions() -> Vec<Transcript> {
+fn muxes() -> Vec<Transcript> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/vectors/rpc/transport.json");
     let all: Vec<Transcript> =
         serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
-    let mut sessions = all;
-    sessions.retain(|transcript| transcript.transcript[0].1 == "04");
-    assert_eq!(sessions.len(), 13);
-    sessions
+    let mut muxes = all;
+    muxes.retain(|transcript| transcript.transcript[0].1 == "04");
+    assert_eq!(muxes.len(), 13);
+    muxes
 }
 
 /// The octets of each stream.
@@ -70,12 +70,12 @@ fn payloads(frames: &[Frame]) -> BTreeMap<u32, Vec<u8>> {
 }
 
 /// What the reference answered to what.
-fn answers(sessions: &[Transcript]) -> Answers {
+fn answers(muxes: &[Transcript]) -> Answers {
     let mut answers = Answers::new();
-    for session in sessions.iter().filter(|session| !session.ends()) {
-        let requests = frames(&session.octets(">"));
+    for mux in muxes.iter().filter(|mux| !mux.ends()) {
+        let requests = frames(&mux.octets(">"));
         let asked = requests.iter().filter(|frame| frame.flags & SYN != 0);
-        let replies = frames(&session.octets("<"));
+        let replies = frames(&mux.octets("<"));
         for stream in asked.map(|frame| frame.stream) {
             let of = |all: &[Frame]| {
                 let first = all
@@ -114,11 +114,11 @@ async fn answer(mut stream: Stream, answers: Answers) {
 }
 
 /// Replays a connection, in pieces of at most `length` octets. What came back, and whether the
-/// session ended.
+/// mux ended.
 async fn replay(transcript: &Transcript, answers: &Answers, length: usize) -> (Vec<Frame>, bool) {
-    let mut session = Accepting::start(settings());
+    let mut mux = Accepting::start(settings());
     let tasks = Tasks::new();
-    let mut opened = std::mem::replace(&mut session.opened, mpsc::channel(1).1);
+    let mut opened = std::mem::replace(&mut mux.opened, mpsc::channel(1).1);
     let (answers, spawner) = (answers.clone(), tasks.clone());
     tasks.spawn(async move {
         while let Some(stream) = opened.recv().await {
@@ -128,17 +128,17 @@ async fn replay(transcript: &Transcript, answers: &Answers, length: usize) -> (V
     let (mut received, mut closed) = (Vec::new(), false);
     let parts = transcript.parts(">");
     for piece in parts.iter().flat_map(|part| part.chunks(length)) {
-        if session.peer.0.write_all(piece).await.is_err() {
+        if mux.peer.0.write_all(piece).await.is_err() {
             break;
         }
         // Everything is quiet in between, so that answers keep their order.
         if length > 1 {
-            let (more, end) = session.peer.octets().await;
+            let (more, end) = mux.peer.octets().await;
             received.extend(more);
             closed |= end;
         }
     }
-    let (more, end) = session.peer.octets().await;
+    let (more, end) = mux.peer.octets().await;
     received.extend(more);
     (frames(&received), closed || end)
 }
@@ -150,10 +150,10 @@ fn told(frames: &[Frame]) -> Vec<Frame> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn sessions_are_answered_as_the_reference_answers_them() {
-    let sessions = sessions();
-    let answers = answers(&sessions);
-    for transcript in sessions.iter().filter(|session| !session.ends()) {
+async fn muxes_are_answered_as_the_reference_answers_them() {
+    let muxes = muxes();
+    let answers = answers(&muxes);
+    for transcript in muxes.iter().filter(|mux| !mux.ends()) {
         for length in [7, 24, 1 << 20] {
             let (received, closed) = replay(transcript, &answers, length).await;
             let recorded = frames(&transcript.octets("<"));
@@ -166,10 +166,10 @@ async fn sessions_are_answered_as_the_reference_answers_them() {
 
 #[tokio::test(start_paused = true)]
 async fn what_the_reference_takes_as_a_violation_is_one() {
-    let sessions = sessions();
-    let answers = answers(&sessions);
+    let muxes = muxes();
+    let answers = answers(&muxes);
     let mut seen = 0;
-    for transcript in &sessions {
+    for transcript in &muxes {
         let violates = ["bad yamux", "bad frame", "duplicate SYN", "data over"];
         if !violates.iter().any(|name| transcript.name.contains(name)) {
             continue;
@@ -187,11 +187,11 @@ async fn what_the_reference_takes_as_a_violation_is_one() {
 
 #[tokio::test(start_paused = true)]
 async fn streams_without_octets_do_not_harm_the_others() {
-    // The reference ends the session.
-    let sessions = sessions();
-    let answers = answers(&sessions);
+    // The reference ends the mux.
+    let muxes = muxes();
+    let answers = answers(&muxes);
     let mut seen = 0;
-    for transcript in &sessions {
+    for transcript in &muxes {
         if !["RST from", "FINed without"]
             .iter()
             .any(|name| transcript.name.contains(name))

@@ -7,7 +7,7 @@ use imbl::OrdSet;
 use crate::store::catalog::keyed::{ByCheckId, ById};
 use crate::store::catalog::pace::Pace;
 use crate::store::catalog::state::{CheckEntry, Instance, NodeEntry};
-use crate::store::catalog::view::Standing;
+use crate::store::catalog::view::CheckSummary;
 use crate::types::{Check, CheckId, NodeName, Rest};
 
 use super::{Broken, Edit, Touch};
@@ -95,7 +95,7 @@ impl Edit<'_> {
     /// A node's own checks decide the health of all that runs on it.
     fn own_checks_changed(&mut self, node: &NodeName) -> Result<(), Broken> {
         let entry = self.node_mut(node)?;
-        let standing = Standing::of(entry.own_checks.iter().map(|ByCheckId(check)| check));
+        let standing = CheckSummary::of(entry.own_checks.iter().map(|ByCheckId(check)| check));
         let seen_by_dns = entry.standing != standing;
         entry.standing = standing;
         let hosted: Vec<_> = entry.instances().cloned().collect();

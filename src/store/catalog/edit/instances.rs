@@ -5,7 +5,7 @@ use std::sync::Arc;
 use imbl::OrdSet;
 
 use crate::store::catalog::index::Slot;
-use crate::store::catalog::keyed::{Addressed, ByCheckId, ById, ByOwner, Counted};
+use crate::store::catalog::keyed::{AddressEntry, ByCheckId, ById, ByOwner, Multiset};
 use crate::store::catalog::keys::WatchKey;
 use crate::store::catalog::state::{CheckEntry, Instance, ServiceEntry};
 use crate::store::catalog::tally::Tally;
@@ -211,7 +211,7 @@ impl Edit<'_> {
                 }
             }
             if let Some(ip) = old.service.address.ip() {
-                let owner = Addressed::new(ip, entry.name.clone());
+                let owner = AddressEntry::new(ip, entry.name.clone());
                 self.state.service_addresses.remove(&owner);
             }
         }
@@ -241,7 +241,7 @@ impl ServiceEntry {
             checks_index: index,
             health_index: index,
             instances: OrdSet::new(),
-            tags: Counted::default(),
+            tags: Multiset::default(),
             slot,
         }
     }
@@ -272,8 +272,8 @@ impl ServiceEntry {
 
 /// Lists of the whole catalog that lead to services.
 struct Lists<'a> {
-    tags: &'a mut Counted<Arc<str>>,
-    addresses: &'a mut Counted<Addressed<ServiceName>>,
+    tags: &'a mut Multiset<Arc<str>>,
+    addresses: &'a mut Multiset<AddressEntry<ServiceName>>,
     tally: &'a mut Tally,
 }
 
@@ -287,7 +287,7 @@ impl Lists<'_> {
             }
         }
         if let Some(ip) = service.address.ip() {
-            let owner = Addressed::new(ip, entry.name.clone());
+            let owner = AddressEntry::new(ip, entry.name.clone());
             self.addresses.add(owner);
         }
     }

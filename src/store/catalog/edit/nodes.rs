@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use imbl::OrdSet;
 
-use crate::store::catalog::keyed::{Addressed, ById};
+use crate::store::catalog::keyed::{AddressEntry, ById};
 use crate::store::catalog::keys::WatchKey;
 use crate::store::catalog::state::{Catalog, Instance, NodeEntry};
-use crate::store::catalog::view::{NodeView, Standing};
+use crate::store::catalog::view::{CheckSummary, NodeView};
 use crate::types::{Node, NodeName};
 
 use super::{Broken, Edit, NodeEvent, Touch};
@@ -27,7 +27,7 @@ impl Edit<'_> {
             instances: OrdSet::new(),
             checks: OrdSet::new(),
             own_checks: OrdSet::new(),
-            standing: Standing::default(),
+            standing: CheckSummary::default(),
             doubted: false,
             slot,
             node: Arc::clone(&node),
@@ -166,7 +166,7 @@ impl Edit<'_> {
             self.state.ids.remove(&id);
         }
         if let Some(ip) = node.address.ip() {
-            let owner = Addressed::new(ip, node.name.clone());
+            let owner = AddressEntry::new(ip, node.name.clone());
             self.state.node_addresses.remove(&owner);
         }
         if let Some(reversed) = reversed_if_dotted(&node.name) {
@@ -189,7 +189,7 @@ impl Catalog {
             self.ids.insert(id, node.name.clone());
         }
         if let Some(ip) = node.address.ip() {
-            let owner = Addressed::new(ip, node.name.clone());
+            let owner = AddressEntry::new(ip, node.name.clone());
             self.node_addresses.insert(owner);
         }
         if let Some(reversed) = reversed_if_dotted(&node.name) {

@@ -10,11 +10,11 @@ use std::sync::Arc;
 
 use self::rows::{Counts, Heads, NodePart};
 use super::edit::Broken;
-use super::edit::build::{Builder, Host, Hosted, ServiceRow};
+use super::edit::build::{Builder, Host, ServiceRow, WholeNode};
 use crate::store::State;
 use crate::store::coordinate::{self, Coordinates, Location};
 use crate::store::snapshot::chunks::{ChunkWriter, END, Section};
-use crate::store::snapshot::error::{SHORT, SnapshotError, Unfit};
+use crate::store::snapshot::error::{EntryError, SHORT, SnapshotError};
 use crate::store::stored::Decoder;
 
 const TABLES: Section = 1;
@@ -75,7 +75,7 @@ pub(in crate::store) fn write(
 pub(in crate::store) enum Entry {
     Tables(Heads),
     Service(ServiceRow),
-    Node(Box<Hosted>),
+    Node(Box<WholeNode>),
     /// An entry of a later table, which is only counted here.
     Later,
     End(Counts, Coordinates),
@@ -83,19 +83,19 @@ pub(in crate::store) enum Entry {
 
 /// Entries on their way.
 #[derive(Debug, Default)]
-pub(in crate::store) struct Decoding {
+pub(in crate::store) struct EntryDecoder {
     /// The node that instances and checks are added to.
     open: Option<Host>,
     coordinates: Coordinates,
     pub(in crate::store) portion: Vec<Entry>,
 }
 
-impl Decoding {
+impl EntryDecoder {
     pub(in crate::store) fn take(
         &mut self,
         section: Section,
         mut from: Decoder<'_>,
-    ) -> Result<(), Unfit> {
+    ) -> Result<(), EntryError> {
         let from = &mut from;
         if section != NODES {
             self.close()?;
@@ -110,7 +110,7 @@ impl Decoding {
         Ok(())
     }
 
-    fn part(&mut self, part: NodePart) -> Result<(), Unfit> {
+    fn part(&mut self, part: NodePart) -> Result<(), EntryError> {
         match (part, &mut self.open) {
             (NodePart::Node(row, place), _) => {
                 if let Some((coordinate, index)) = place {
@@ -143,14 +143,14 @@ impl Decoding {
 
 /// What was read so far.
 #[derive(Debug, Default)]
-pub(in crate::store) struct Reading {
+pub(in crate::store) struct StateBuilder {
     builder: Builder,
     heads: Option<Heads>,
     found: Counts,
     told: Option<(Counts, Coordinates)>,
 }
 
-impl Reading {
+impl StateBuilder {
     pub(in crate::store) fn entry(&mut self, entry: Entry) -> Result<(), Broken> {
         match entry {
             Entry::Tables(heads) if self.heads.is_none() => self.heads = Some(heads),

@@ -10,7 +10,7 @@ use imbl::OrdSet;
 
 use crate::store::catalog::edit::Broken;
 use crate::store::catalog::edit::instances::distinct;
-use crate::store::catalog::keyed::{Addressed, ByOwner, Counted, Rounds};
+use crate::store::catalog::keyed::{AddressEntry, ByOwner, Multiset, Rounds};
 use crate::store::catalog::parallel;
 use crate::store::catalog::state::{Catalog, Instance, ServiceEntry};
 use crate::store::catalog::tally::Tally;
@@ -18,17 +18,17 @@ use crate::types::{Service, ServiceName};
 
 /// Services in the order of their names, and where each of them is.
 #[derive(Debug, Default)]
-pub(super) struct Gatherings {
-    all: Vec<Gathering>,
+pub(super) struct ServiceBuilders {
+    all: Vec<ServiceBuilder>,
     places: HashMap<ServiceName, usize>,
     /// Tags that services began to have, in ASCII lower case.
-    tags: Counted<Arc<str>>,
+    tags: Multiset<Arc<str>>,
     tally: Tally,
 }
 
 /// One service, and what runs of it.
 #[derive(Debug)]
-struct Gathering {
+struct ServiceBuilder {
     /// Without the instances.
     entry: ServiceEntry,
     /// In their order.
@@ -37,7 +37,7 @@ struct Gathering {
     alike: u32,
 }
 
-impl Gatherings {
+impl ServiceBuilders {
     /// Adds a service, whose instances are still to come.
     pub(super) fn add(&mut self, entry: ServiceEntry) -> Result<(), Broken> {
         let last = self.all.last();
@@ -46,7 +46,7 @@ impl Gatherings {
         }
         self.places.insert(entry.name.clone(), self.all.len());
         self.tally.count_service(&entry.name, true);
-        self.all.push(Gathering {
+        self.all.push(ServiceBuilder {
             entry,
             instances: Vec::new(),
             alike: 0,
@@ -87,13 +87,13 @@ impl Gatherings {
         state.tags = self.tags;
         state.tally.add(self.tally);
         let (addresses, made) = thread::scope(|scope| {
-            let counting = || Counted::of_sorted(addresses(&self.all));
+            let counting = || Multiset::of_sorted(addresses(&self.all));
             let counting = thread::Builder::new().spawn_scoped(scope, counting);
-            let made = parallel::map(&self.all, Gathering::set);
+            let made = parallel::map(&self.all, ServiceBuilder::set);
             // Where the system refuses a thread, this one does all of it.
             let addresses = match counting {
                 Ok(counting) => counting.join().unwrap_or_else(|panic| resume_unwind(panic)),
-                Err(_) => Counted::of_sorted(addresses(&self.all)),
+                Err(_) => Multiset::of_sorted(addresses(&self.all)),
             };
             (addresses, made)
         });
@@ -108,25 +108,25 @@ impl Gatherings {
 }
 
 /// The services' addresses, in order.
-fn addresses(all: &[Gathering]) -> Vec<Addressed<ServiceName>> {
+fn addresses(all: &[ServiceBuilder]) -> Vec<AddressEntry<ServiceName>> {
     let count = all.iter().map(|gathering| gathering.instances.len()).sum();
     let mut addresses = Vec::with_capacity(count);
-    for Gathering {
+    for ServiceBuilder {
         entry, instances, ..
     } in all
     {
         let own = instances
             .iter()
             .filter_map(|instance| instance.service.address.ip());
-        addresses.extend(own.map(|ip| Addressed::new(ip, entry.name.clone())));
+        addresses.extend(own.map(|ip| AddressEntry::new(ip, entry.name.clone())));
     }
     addresses.sort_unstable();
     addresses
 }
 
-impl Gathering {
+impl ServiceBuilder {
     /// Counts the tags of those at the end. `new` takes the ones that the service did not have.
-    fn count(&mut self, new: &mut Counted<Arc<str>>, tally: &mut Tally) {
+    fn count(&mut self, new: &mut Multiset<Arc<str>>, tally: &mut Tally) {
         let times = std::mem::take(&mut self.alike);
         let Some(last) = self.instances.last().filter(|_| times > 0) else {
             return;

@@ -16,11 +16,11 @@ use crate::store::catalog::state::{
     Catalog, CheckEntry, Instance, NodeEntry, ServiceEntry, Tables,
 };
 use crate::store::catalog::tally::Tally;
-use crate::store::catalog::view::{NodeView, Standing};
+use crate::store::catalog::view::{CheckSummary, NodeView};
 use crate::types::{Check, Index, Node, Rest, Service, ServiceId, ServiceName};
 
 use super::Broken;
-use gathering::Gatherings;
+use gathering::ServiceBuilders;
 
 /// A node, without what is on it.
 #[derive(Debug)]
@@ -60,7 +60,7 @@ pub(in crate::store::catalog) struct Host {
 
 /// A node whose checks are where they belong. It needs nothing of the state that it will be in.
 #[derive(Debug)]
-pub(in crate::store) struct Hosted {
+pub(in crate::store) struct WholeNode {
     /// Without the instances.
     entry: NodeEntry,
     /// Each with its own checks.
@@ -99,7 +99,7 @@ impl Host {
     }
 
     /// Everything is there: brings checks and instances together.
-    pub(in crate::store::catalog) fn close(self) -> Result<Hosted, Broken> {
+    pub(in crate::store::catalog) fn close(self) -> Result<WholeNode, Broken> {
         let (checks, held) = attach(self.checks, &self.instances)?;
         let mut tally = Tally::default();
         for check in &checks {
@@ -120,7 +120,7 @@ impl Host {
             services_index: self.row.services_index,
             checks_index: self.row.checks_index,
             instances: OrdSet::new(),
-            standing: Standing::of(&own),
+            standing: CheckSummary::of(&own),
             doubted: self.row.doubted,
             own_checks: own.into_iter().map(ByCheckId).collect(),
             checks: Rounds::new(checks.into_iter().map(ByCheckId)).collect(),
@@ -129,7 +129,7 @@ impl Host {
             node,
         };
         let instances = self.instances.into_iter().zip(held).collect();
-        Ok(Hosted {
+        Ok(WholeNode {
             entry,
             instances,
             tally,
@@ -137,7 +137,7 @@ impl Host {
     }
 }
 
-impl Hosted {
+impl WholeNode {
     /// How many instances and checks there are.
     pub(in crate::store::catalog) fn counts(&self) -> (usize, usize) {
         (self.instances.len(), self.entry.checks.len())
@@ -149,7 +149,7 @@ impl Hosted {
 #[derive(Debug, Default)]
 pub(in crate::store::catalog) struct Builder {
     state: Catalog,
-    services: Gatherings,
+    services: ServiceBuilders,
     pace: Pace,
 }
 
@@ -166,7 +166,7 @@ impl Builder {
     }
 
     /// Adds a node. The services of what is on it are there.
-    pub(in crate::store::catalog) fn node(&mut self, hosted: Hosted) -> Result<(), Broken> {
+    pub(in crate::store::catalog) fn node(&mut self, hosted: WholeNode) -> Result<(), Broken> {
         self.pace.step();
         let mut entry = hosted.entry;
         let node = Arc::clone(&entry.node);
@@ -204,9 +204,9 @@ impl Builder {
 }
 
 /// Every check, and for each instance its own.
-type Attached = (Vec<Arc<CheckEntry>>, Vec<Vec<Arc<CheckEntry>>>);
+type CheckLists = (Vec<Arc<CheckEntry>>, Vec<Vec<Arc<CheckEntry>>>);
 
-fn attach(checks: Vec<Row<Check>>, instances: &[Row<Service>]) -> Result<Attached, Broken> {
+fn attach(checks: Vec<Row<Check>>, instances: &[Row<Service>]) -> Result<CheckLists, Broken> {
     let mut held = vec![Vec::new(); instances.len()];
     let mut all = Vec::with_capacity(checks.len());
     let place_of = |id: &ServiceId| instances.binary_search_by(|row| row.value.id.cmp(id)).ok();

@@ -1,4 +1,4 @@
-//! How far the log is decided, in a file beside it.
+//! How far the log is committed, in a file beside it.
 //!
 //! The log itself says so a few times a second only. Written here at once, though without a
 //! sync, it survives the death of the process: whoever starts again applies all that it had
@@ -23,9 +23,9 @@ const OCTETS_MAX: usize = 256;
 
 /// The open file.
 #[derive(Debug)]
-pub(super) struct Decided(File);
+pub(super) struct CommitFile(File);
 
-impl Decided {
+impl CommitFile {
     /// Opens it in `directory`, or makes it, and reads what it says; nothing where that is damaged.
     ///
     /// # Errors
@@ -42,12 +42,12 @@ impl Decided {
         Ok((Self(file), position))
     }
 
-    /// Says that the log is decided up to `position`. A disk that refuses is no reason to stop: the
+    /// Says that the log is committed up to `position`. A disk that refuses is no reason to stop: the
     /// log says so too, a little later.
     pub(super) fn write(&self, position: &LogIdOf<Types>) {
         let content = seal(NAME.as_bytes(), encode_position(position));
         if let Err(error) = self.0.write_all_at(&content, 0) {
-            tracing::debug!("cannot keep how far the log is decided: {error}");
+            tracing::debug!("cannot keep how far the log is committed: {error}");
         }
     }
 }
@@ -55,8 +55,8 @@ impl Decided {
 /// What `told` means for a log that ends with `last`, where `found` is the entry of that index if it
 /// is there.
 ///
-/// The end of the log may be missing that was decided, but not lasting here: then all that is there
-/// is decided if one leader wrote both, since what a leader writes follows each other.
+/// The end of the log may be missing that was committed, but not lasting here: then all that is there
+/// is committed if one leader wrote both, since what a leader writes follows each other.
 pub(super) fn confirmed(
     told: LogIdOf<Types>,
     found: Option<LogIdOf<Types>>,
@@ -90,33 +90,33 @@ mod tests {
     #[test]
     fn it_says_what_was_written_last() {
         let directory = made();
-        let (decided, told) = Decided::open(&directory.0).unwrap();
+        let (committed, told) = CommitFile::open(&directory.0).unwrap();
         assert_eq!(told, None);
-        decided.write(&at(1, 7));
-        decided.write(&at(2, 9));
-        drop(decided);
-        assert_eq!(Decided::open(&directory.0).unwrap().1, Some(at(2, 9)));
+        committed.write(&at(1, 7));
+        committed.write(&at(2, 9));
+        drop(committed);
+        assert_eq!(CommitFile::open(&directory.0).unwrap().1, Some(at(2, 9)));
     }
 
     #[test]
     fn what_is_damaged_says_nothing() {
         let directory = made();
-        let (decided, _) = Decided::open(&directory.0).unwrap();
-        decided.write(&at(1, 7));
+        let (committed, _) = CommitFile::open(&directory.0).unwrap();
+        committed.write(&at(1, 7));
         let path = directory.0.join(NAME);
         let whole = std::fs::read(&path).unwrap();
         for cut in 0..whole.len() {
             std::fs::write(&path, &whole[..cut]).unwrap();
-            assert_eq!(Decided::open(&directory.0).unwrap().1, None);
+            assert_eq!(CommitFile::open(&directory.0).unwrap().1, None);
             let mut flipped = whole.clone();
             flipped[cut] ^= 1;
             std::fs::write(&path, flipped).unwrap();
-            assert_eq!(Decided::open(&directory.0).unwrap().1, None);
+            assert_eq!(CommitFile::open(&directory.0).unwrap().1, None);
         }
     }
 
     #[test]
-    fn only_what_the_log_bears_out_is_decided() {
+    fn only_what_the_log_bears_out_is_committed() {
         // The entry is there.
         let (told, last) = (at(2, 7), Some(at(2, 9)));
         assert_eq!(confirmed(told, Some(at(2, 7)), last), Some(told));

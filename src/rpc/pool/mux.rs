@@ -1,4 +1,4 @@
-//! A session with a server: its streams, and one call on one of them.
+//! A mux with a server: its streams, and one call on one of them.
 
 use std::io;
 use std::pin::pin;
@@ -11,39 +11,39 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::Instant;
 
 use super::CallError;
-use super::counts::Counted;
+use super::counts::GaugeGuard;
 use crate::clock;
 use crate::rpc::codec::{
-    Budget, FrameError, HEADER_OCTETS_MAX, Incoming, RequestHeader, ResponseHeader,
+    Budget, FrameError, HEADER_OCTETS_MAX, RequestHeader, ResponseHeader, ValueReader,
 };
 use crate::rpc::yamux::{Opener, Stream};
 
 /// Longest text of an error beside the method's name, in octets.
 const ERROR_OCTETS_MAX: usize = 64 << 10;
 
-/// One session. It ends with the last holder of it and of its streams.
+/// One mux. It ends with the last holder of it and of its streams.
 #[derive(Debug)]
-pub(super) struct Session {
+pub(super) struct Mux {
     opener: Opener,
     /// Number of the last call.
     sequence: AtomicU64,
     state: Mutex<State>,
-    _counted: Counted,
+    _counted: GaugeGuard,
 }
 
 #[derive(Debug)]
 struct State {
     /// Streams that wait for the next call, the last used one last.
-    idle: Vec<Incoming<Stream>>,
+    idle: Vec<ValueReader<Stream>>,
     /// Calls that are under way.
     calls: usize,
     /// When the last call ended.
     since: Instant,
 }
 
-impl Session {
+impl Mux {
     /// Nothing was called yet.
-    pub(super) fn new(opener: Opener, counted: Counted) -> Self {
+    pub(super) fn new(opener: Opener, counted: GaugeGuard) -> Self {
         Self {
             opener,
             sequence: AtomicU64::new(0),
@@ -64,14 +64,14 @@ impl Session {
     /// A stream for one call: the one that was used last, else a new one.
     ///
     /// # Errors
-    /// The session has ended, or takes no more streams. Nothing was sent.
-    pub(super) fn stream(&self, budget: &Budget) -> io::Result<Incoming<Stream>> {
+    /// The mux has ended, or takes no more streams. Nothing was sent.
+    pub(super) fn stream(&self, budget: &Budget) -> io::Result<ValueReader<Stream>> {
         loop {
             // The lock is given back before the stream is looked at.
             let kept = self.lock().idle.pop();
             let Some(mut stream) = kept else {
                 let stream = self.opener.open()?;
-                return Ok(Incoming::new(stream, budget.clone()));
+                return Ok(ValueReader::new(stream, budget.clone()));
             };
             if is_quiet(&mut stream) {
                 return Ok(stream);
@@ -80,7 +80,7 @@ impl Session {
     }
 
     /// Keeps a stream on which a call has succeeded, if not too many are kept.
-    pub(super) fn keep(&self, mut stream: Incoming<Stream>, streams_max: usize) {
+    pub(super) fn keep(&self, mut stream: ValueReader<Stream>, streams_max: usize) {
         // This also gives back what the answer took of the budget.
         if !is_quiet(&mut stream) {
             return;
@@ -97,7 +97,7 @@ impl Session {
     /// Any [`CallError`] but `Connect`; the stream is of no more use.
     pub(super) async fn exchange(
         &self,
-        incoming: &mut Incoming<Stream>,
+        incoming: &mut ValueReader<Stream>,
         method: &str,
         body: &[u8],
         octets_max: usize,
@@ -136,13 +136,13 @@ impl Session {
 }
 
 /// A call that is under way, however it ends.
-pub(super) struct UnderWay<'a>(&'a Session);
+pub(super) struct UnderWay<'a>(&'a Mux);
 
 impl<'a> UnderWay<'a> {
     /// A call begins.
-    pub(super) fn begin(session: &'a Session) -> Self {
-        session.lock().calls += 1;
-        Self(session)
+    pub(super) fn begin(mux: &'a Mux) -> Self {
+        mux.lock().calls += 1;
+        Self(mux)
     }
 }
 
@@ -156,7 +156,7 @@ impl Drop for UnderWay<'_> {
 
 /// Sends a request in one piece, and reads what comes back.
 async fn answer(
-    incoming: &mut Incoming<Stream>,
+    incoming: &mut ValueReader<Stream>,
     header: &RequestHeader,
     body: &[u8],
     octets_max: usize,
@@ -174,7 +174,7 @@ async fn answer(
 }
 
 /// Whether nothing comes on a stream on which nothing is asked: neither an end, nor an answer.
-fn is_quiet(stream: &mut Incoming<Stream>) -> bool {
+fn is_quiet(stream: &mut ValueReader<Stream>) -> bool {
     let mut begun = pin!(stream.begin());
     let mut context = Context::from_waker(Waker::noop());
     begun.as_mut().poll(&mut context).is_pending()
