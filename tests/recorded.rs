@@ -131,7 +131,7 @@ async fn ask_http(agent: &Server, path: &str) -> String {
     let body = if reply.status == 200 && VOLATILE.iter().any(|part| path.contains(part)) {
         format!(
             "{:?}",
-            Vec::from_iter(reply.json().as_object().unwrap().keys())
+            reply.json().as_object().unwrap().keys().collect::<Vec<_>>()
         )
     } else {
         reply.text()

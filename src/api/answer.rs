@@ -86,8 +86,8 @@ impl<M: Read> Answer<M> {
         let failure = Cell::new(None);
         let rows = (0..count).map(move |_| M::Row::read(&mut reader));
         let rows = rows.map_while(|row| row.map_err(|error| failure.set(Some(error))).ok());
-        let encoded = encoder(self.redact(rows.filter(|row| self.method.keeps(row))));
-        failure.take().map_or(Ok(encoded), Err)
+        let output = encoder(self.redact(rows.filter(|row| self.method.keeps(row))));
+        failure.take().map_or(Ok(output), Err)
     }
 
     fn redact<'a>(&'a self, rows: impl Iterator<Item = M::Row<'a>> + 'a) -> RowIter<'a, M> {

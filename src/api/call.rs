@@ -34,6 +34,7 @@ pub struct Api {
 
 /// The place where an agent's calls are carried out.
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "an agent has only a few")]
 pub(super) enum Role {
     Server(Server),
     Client(Remote),

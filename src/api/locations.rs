@@ -217,7 +217,7 @@ mod tests {
         let locate = async |node, place| {
             api.write(&context, Update(location(node, place)))
                 .await
-                .unwrap()
+                .unwrap();
         };
         locate("a", 1).await;
         locate("nobody", 1).await;

@@ -103,13 +103,13 @@ fn members(node: &herald::types::Node) -> Arc<[Member]> {
 }
 
 /// Keeps the catalog in line with the members, as a server does.
-fn leader(node: &herald::types::Node, reader: &Reader, proposer: raft::Raft, tasks: &Tasks) {
+fn start_duties(node: &herald::types::Node, reader: &Reader, proposer: &raft::Raft, tasks: &Tasks) {
     let config = leader::Config {
         node: node.clone(),
         datacenter: "dc1".parse().unwrap(),
         interval: Duration::from_secs(60),
     };
-    leader::start(config, members(node), reader.clone(), &proposer, tasks);
+    leader::start(config, members(node), reader.clone(), proposer, tasks);
 }
 
 impl Node {
@@ -128,7 +128,7 @@ impl Node {
         let (id, name) = (NodeId::random(), "n1".parse().unwrap());
         let (loopback, meta) = ([127, 0, 0, 1].into(), Meta::default());
         let node = local::node_entry(id, name, loopback, loopback, &meta);
-        leader(&node, &reader, proposer, &tasks);
+        start_duties(&node, &reader, &proposer, &tasks);
         let description = describe(&node);
         let config = local::Config {
             node,

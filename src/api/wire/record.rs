@@ -86,8 +86,7 @@ macro_rules! record {
                     $(if place == const { record::rank(KEYS, $key) } && $field {
                         writer.text($key);
                         Encode::write(&self.$field, writer);
-                        continue;
-                    })*
+                    } else)* {}
                 }
             }
         }

@@ -216,7 +216,7 @@ impl ModelNode {
             Scope::Catalog(Key::NodeChecks(name)) if *name == self.node.name => {
                 self.checks.values().for_each(|c| show(&labelled(c)));
             }
-            Scope::Catalog(Key::NodeServices(_)) | Scope::Catalog(Key::NodeChecks(_)) => {}
+            Scope::Catalog(Key::NodeServices(_) | Key::NodeChecks(_)) => {}
             Scope::Names(names) => {
                 if [
                     Coordinates::below(""),
@@ -265,15 +265,13 @@ pub(super) fn keys() -> Vec<Scope> {
 /// Whether what the key names exists.
 fn exists(state: &State, key: &Scope) -> bool {
     match key {
-        Scope::Catalog(Key::Nodes)
-        | Scope::Catalog(Key::Services)
-        | Scope::Catalog(Key::Checks) => true,
-        Scope::Catalog(Key::NodeServices(name)) | Scope::Catalog(Key::NodeChecks(name)) => {
+        Scope::Catalog(Key::Nodes | Key::Services | Key::Checks) => true,
+        Scope::Catalog(Key::NodeServices(name) | Key::NodeChecks(name)) => {
             state.catalog.node(name).is_some()
         }
-        Scope::Catalog(Key::ServiceInstances(name))
-        | Scope::Catalog(Key::ServiceChecks(name))
-        | Scope::Catalog(Key::ServiceHealth(name)) => state.catalog.service(name).is_some(),
+        Scope::Catalog(
+            Key::ServiceInstances(name) | Key::ServiceChecks(name) | Key::ServiceHealth(name),
+        ) => state.catalog.service(name).is_some(),
         Scope::Names(names) => {
             names.is_prefix
                 || state
@@ -562,9 +560,8 @@ fn step(catalog: &mut Store, model: &mut Model, operations: Vec<Operation>) {
             (one.service.is_none() || one.checks.is_empty()) && !taken_over
         }
         [
-            Operation::Catalog(Change::Deregister(_))
-            | Operation::Coordinate(_)
-            | Operation::Catalog(Change::Doubt(..)),
+            Operation::Catalog(Change::Deregister(_) | Change::Doubt(..))
+            | Operation::Coordinate(_),
         ] => true,
         _ => false,
     };
