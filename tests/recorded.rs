@@ -1,7 +1,8 @@
 //! Compares the answers of a filled server and of its client agent with `tests/vectors/answers`.
 //!
 //! In those files a line that begins with `> ` is a request, and the next line is its answer. Indexes
-//! and loopback addresses are masked. `HERALD_RECORD=BINARY` runs another build and records its answers.
+//! and loopback addresses are masked. `HERALD_RECORD=BINARY` runs another build and records its
+//! answers; the present ones are those of def13aa.
 
 use std::fmt::Write as _;
 use std::fs;

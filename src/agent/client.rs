@@ -38,8 +38,8 @@ pub(super) fn open_api(
     let woken = views.clone();
     let datacenter = config.identity.datacenter.clone();
     follow(&membership.lan, datacenter, tasks, move |found| {
+        servers.set_consul(found.foreign);
         servers.set(&found.alive, &found.failed);
-        servers.set_heartbeats(!found.foreign);
         if !found.others {
             return;
         }

@@ -8,7 +8,7 @@ use super::error::MethodError;
 use super::method::{Read, Row as _};
 use super::server::ReadMeta;
 use super::turns::Turns;
-use super::wire::{Decode as _, DecodeError, answer_field};
+use super::wire::{Decode as _, DecodeError, answer_field, bounded};
 use crate::store::State;
 use crate::types::Datacenter;
 
@@ -78,7 +78,7 @@ impl<M: Read> Answer<M> {
         };
         let mut reader = answer_field(octets, M::FIELD)?;
         let count = if M::LIST {
-            reader.array()?
+            bounded::<M::Row<'_>>(reader.array()?, &mut reader)?
         } else {
             usize::from(!reader.nil())
         };

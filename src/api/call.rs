@@ -1,4 +1,4 @@
-//! The one way in: datacenter, rights, freshness, wait, read, redact.
+//! The way of every method: datacenter, rights, freshness, wait, read, redact.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use super::authorize::{AllowAll, Authorizer, Denial, Grants, Right};
 use super::capacity::Capacity;
 use super::config::Config;
 use super::error::MethodError;
-use super::forward::{Excerpt, Remote, Servers};
+use super::forward::{Remote, Servers};
 use super::method::{Lookup, Read, Write};
 use super::server::{ReadMeta, Server};
 use super::views::{self, Views};
@@ -302,7 +302,7 @@ async fn forward_read<M: Read>(
     request: &[u8],
 ) -> Result<(RowSource, ReadMeta), MethodError> {
     if method.consul_cannot_select() && remote.asks_consul() {
-        let (state, meta) = remote.excerpt(context, Excerpt::All).await?;
+        let (state, meta) = remote.all_instances(context).await?;
         return Ok((RowSource::State(Arc::new(state)), meta));
     }
     let octets = remote.read(context, M::METHOD, request).await?;

@@ -46,7 +46,7 @@ impl Api {
         };
         Ok(match role {
             Role::Server(server) => server.long_poll(&context, &[]).await?.0,
-            Role::Client(remote) => Arc::new(remote.excerpt(&context, excerpt).await?.0),
+            Role::Client(remote) => Arc::new(remote.excerpt(&context, excerpt).await?),
         })
     }
 

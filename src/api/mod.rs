@@ -6,7 +6,7 @@
 //! - `wire` defines requests and rows for msgpack and JSON; `rpc` serves the agent RPC.
 //! - `views` keeps on a client agent what its DNS is asked for.
 //!
-//! **Invariant**: a method sees the state only after the [`Authorizer`] was asked.
+//! **Invariant**: no method gives rows or changes the state before the [`Authorizer`] was asked.
 
 mod answer;
 mod authorize;

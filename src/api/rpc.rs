@@ -38,8 +38,8 @@ impl Methods {
         }
     }
 
-    /// Reads the context of a call, which must name its datacenter. That error comes before all
-    /// others, since agents take it for a name that does not exist.
+    /// Reads the context of a call, which must name its datacenter. That error comes before
+    /// those of validation, since agents take it for a name that does not exist.
     pub(super) fn context(&self, call: Call<'_>) -> Result<RequestContext, Fault> {
         let context = decode::<Header<'_>>(call)?.into_context(call.peer);
         if context.datacenter.is_none() {
@@ -54,8 +54,12 @@ impl Methods {
 pub(super) const fn read<M: Read>() -> Method {
     (M::METHOD, |methods, call| {
         Box::pin(async move {
-            let context = methods.context(call)?;
-            let answer = methods.api.read::<M>(&context, &decode(call)?);
+            let context;
+            let answer = {
+                let request = decode(call)?;
+                context = methods.context(call)?;
+                methods.api.read::<M>(&context, &request)
+            };
             let answer = answer.await?;
             let meta = answer.meta;
             Ok(answer
@@ -69,8 +73,10 @@ pub(super) const fn read<M: Read>() -> Method {
 pub(super) const fn write<M: Write>() -> Method {
     (M::METHOD, |methods, call| {
         Box::pin(async move {
-            let context = methods.context(call)?;
-            let method = M::new(decode(call)?)?;
+            let (context, method) = {
+                let request = decode(call)?;
+                (methods.context(call)?, M::new(request)?)
+            };
             Ok(encode(&methods.api.write(&context, method).await?))
         })
     })

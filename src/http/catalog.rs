@@ -15,7 +15,6 @@ use crate::api::methods::catalog::{
     ListDatacenters, ListNodes, ListServices, NodeServiceList, NodeServices, ServiceNodes,
 };
 use crate::api::methods::register::{Deregister, Register};
-use crate::api::wire::ServiceRequest;
 use crate::api::{DeregistrationDraft, Excerpt, RegistrationDraft};
 use crate::store::catalog::Deregistration;
 use crate::types::{Consistency, NodeName, RequestContext, SERF_HEALTH, Status};
@@ -130,11 +129,8 @@ async fn service(get: Get) -> Result<Response, ApiError> {
 
 /// `GET /v1/catalog/connect/:service`: an empty list, since herald is no mesh.
 async fn connect(get: Get) -> Result<Response, ApiError> {
-    let request = ServiceRequest {
-        connect: true,
-        ..get.service()?
-    };
-    get.answer::<ServiceNodes>(&request).await
+    get.answer_with::<ServiceNodes>(&get.service()?, |_| Ok(json::NO_ROWS.into()))
+        .await
 }
 
 /// `GET /v1/catalog/node/:node`.

@@ -8,27 +8,36 @@ use axum::response::{IntoResponse, Response};
 use crate::api::methods::coordinate::{
     CoordinateDraft, ListDatacenters, ListNodes, LocationDraft, LocationError, OfNode, Update,
 };
+use crate::api::wire::DatacenterRecord;
 use crate::types::RequestContext;
 
 use super::Shared;
 use super::error::ApiError;
-use super::extract::{ApiBody, ApiJson};
+use super::extract::{ApiBody, ApiJson, Token};
 use super::fields::{FieldError, Fields, Unknown};
+use super::json::{Json, NO_ROWS};
 use super::query::{Query, cut};
 use super::read::{Get, look_up};
 use super::reply;
 use super::routes::Routes;
 
-/// The body of an answer without rows.
-const NO_ROWS: &[u8] = b"[]";
-
 /// Adds the paths of this group.
 pub(crate) fn routes(routes: Routes) -> Routes {
     routes
-        .read("/v1/coordinate/datacenters", look_up::<ListDatacenters>)
+        .read("/v1/coordinate/datacenters", datacenters)
         .read("/v1/coordinate/nodes", nodes)
         .read_below("/v1/coordinate/node/", node)
         .write("/v1/coordinate/update", update)
+}
+
+/// `GET /v1/coordinate/datacenters`: by name, whichever order a server has.
+async fn datacenters(
+    app: State<Shared>,
+    token: Token,
+) -> Result<Json<Vec<DatacenterRecord>>, ApiError> {
+    let Json(mut rows) = look_up::<ListDatacenters>(app, token).await?;
+    rows.sort_by(|one, other| one.datacenter.cmp(&other.datacenter));
+    Ok(Json(rows))
 }
 
 /// `GET /v1/coordinate/nodes`.

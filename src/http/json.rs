@@ -15,6 +15,9 @@ use super::error::ApiError;
 
 /// Media type of every JSON answer.
 pub(crate) const MEDIA_TYPE: HeaderValue = HeaderValue::from_static("application/json");
+/// The body of an answer without rows.
+pub(crate) const NO_ROWS: &[u8] = b"[]";
+
 const INDENT: &[u8] = b"    ";
 
 /// A JSON answer with status 200. `?pretty` and development mode indent it on its way out.

@@ -1,4 +1,4 @@
-//! Serves the reads of the API: makes requests of queries, and JSON with index headers of rows.
+//! Serves the reads of the API: turns a query string into a request, and the rows into JSON.
 
 use axum::extract::{FromRequestParts, State};
 use axum::http::request::Parts;

@@ -38,7 +38,8 @@ pub enum ReadError {
 #[derive(Clone, Debug)]
 pub struct Reader<'a> {
     rest: &'a [u8],
-    allowance: usize,
+    /// Entries that decoders may still make of this input; `None` leaves them their own limits.
+    pub allowance: Option<usize>,
 }
 
 impl<'a> Reader<'a> {
@@ -46,21 +47,8 @@ impl<'a> Reader<'a> {
     pub fn new(octets: &'a [u8]) -> Self {
         Self {
             rest: octets,
-            allowance: 0,
+            allowance: None,
         }
-    }
-
-    /// Allows decoders so many entries beyond their own limits, in all. Default: none.
-    #[must_use]
-    pub fn with_allowance(self, allowance: usize) -> Self {
-        Self { allowance, ..self }
-    }
-
-    /// Takes `entries` from the allowance; returns whether it covers them.
-    pub fn spend(&mut self, entries: usize) -> bool {
-        let left = self.allowance.checked_sub(entries);
-        self.allowance = left.unwrap_or(0);
-        left.is_some()
     }
 
     /// What has not been read yet.

@@ -2,11 +2,11 @@
 
 use super::Remote;
 use crate::api::methods::{catalog, health, internal};
-use crate::api::wire::{NodeRequest, Rows, encode, read_answer};
+use crate::api::wire::{NodeRequest, QueryMeta, Rows, decode, encode, read_answer};
 use crate::api::{MethodError, Read as _, ReadMeta};
 use crate::store::State;
 use crate::store::catalog::fragment::Fragment;
-use crate::types::{NodeName, RequestContext};
+use crate::types::{Index, NodeName, RequestContext};
 
 /// A part of the catalog.
 #[derive(Clone, Copy, Debug)]
@@ -30,12 +30,50 @@ impl<'a> Excerpt<'a> {
 }
 
 impl Remote {
+    /// Fetches the whole catalog, with the index and the long poll of its services and nodes alone:
+    /// checks change too often to fetch everything for each.
+    pub(in crate::api) async fn all_instances(
+        &self,
+        context: &RequestContext,
+    ) -> Result<(State, ReadMeta), MethodError> {
+        let at_once = RequestContext {
+            index: None,
+            ..context.clone()
+        };
+        let (services, nodes) = (catalog::ListServices::METHOD, catalog::ListNodes::METHOD);
+        let (first, other) = tokio::select! {
+            index = self.index_of(context, services) => (index?, nodes),
+            index = self.index_of(context, nodes) => (index?, services),
+        };
+        // The rows come last, so that they are at least as new as the index.
+        let index = first.max(self.index_of(&at_once, other).await?);
+        let (fragment, meta) = self.fragment(&at_once, Excerpt::All).await?;
+        Ok((
+            State::of(fragment.finish(index), index),
+            ReadMeta { index, ..meta },
+        ))
+    }
+
     /// Makes a state of the servers' rows for `excerpt`.
     pub(in crate::api) async fn excerpt(
         &self,
         context: &RequestContext,
         excerpt: Excerpt<'_>,
-    ) -> Result<(State, ReadMeta), MethodError> {
+    ) -> Result<State, MethodError> {
+        let (fragment, meta) = self.fragment(context, excerpt).await?;
+        Ok(State::of(fragment.finish(meta.index), meta.index))
+    }
+
+    async fn index_of(&self, context: &RequestContext, method: &str) -> Result<Index, MethodError> {
+        let octets = self.read(context, method, &encode(&())).await?;
+        Ok(ReadMeta::from(decode::<QueryMeta<'_>>(&octets)?).index)
+    }
+
+    async fn fragment(
+        &self,
+        context: &RequestContext,
+        excerpt: Excerpt<'_>,
+    ) -> Result<(Fragment, ReadMeta), MethodError> {
         let request = encode(&NodeRequest {
             node: excerpt.node().into(),
             ..NodeRequest::default()
@@ -53,6 +91,6 @@ impl Remote {
         };
         let octets = self.read(context, method, &request).await?;
         let meta = ReadMeta::from(read_answer(&octets, rows, &mut fragment)?);
-        Ok((State::of(fragment.finish(meta.index), meta.index), meta))
+        Ok((fragment, meta))
     }
 }

@@ -1,4 +1,4 @@
-//! Forwards the calls of a client agent to its servers, as they came.
+//! Forwards the calls of a client agent to its servers. A read keeps its selectors.
 //!
 //! Owns when a call is repeated. `excerpt` and `picture` make fragments of the catalog from answers, for
 //! the agent's own parts and for DNS.
@@ -17,6 +17,7 @@ mod tests;
 use std::borrow::Cow;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
@@ -49,6 +50,7 @@ pub struct Servers {
     follows: Caller,
     /// From when on heartbeats are sent; `None` where the servers take none.
     heartbeats_from: Arc<ArcSwapOption<Instant>>,
+    has_consul: Arc<AtomicBool>,
 }
 
 impl Servers {
@@ -66,6 +68,7 @@ impl Servers {
             waits: caller(config.streams_max),
             follows: caller(FOLLOWS_MAX),
             heartbeats_from: Arc::default(),
+            has_consul: Arc::default(),
             rotation,
         }
     }
@@ -79,10 +82,11 @@ impl Servers {
         }
     }
 
-    /// Sets whether the servers take heartbeats, as herald's do. Default: they do not.
-    pub fn set_heartbeats(&self, taken: bool) {
+    /// Sets whether a server of Consul is among them. Default: none is.
+    pub fn set_consul(&self, has_consul: bool) {
+        self.has_consul.store(has_consul, Ordering::Relaxed);
         self.heartbeats_from
-            .store(taken.then(|| clock::now().into()));
+            .store((!has_consul).then(|| clock::now().into()));
     }
 
     /// Number of servers.
@@ -120,7 +124,7 @@ impl Remote {
 
     /// Whether the servers may be Consul's.
     pub(super) fn asks_consul(&self) -> bool {
-        self.servers.heartbeats_from.load().is_none()
+        self.servers.has_consul.load(Ordering::Relaxed)
     }
 
     /// Forwards a read, which is a long poll if the context has an index.

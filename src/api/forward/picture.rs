@@ -1,4 +1,4 @@
-//! What servers say of one thing that DNS wants: the source of the views.
+//! Reads one service, node or address from the servers, for the views of DNS.
 
 use std::net::IpAddr;
 use std::time::Duration;

@@ -157,7 +157,7 @@ impl Read for ServiceChecks {
 /// Lists the checks with a status, or all for `any`. An unknown status has none.
 #[derive(Debug)]
 pub(crate) struct ChecksInState {
-    status: String,
+    statuses: Vec<Status>,
     selection: Selection,
 }
 
@@ -168,8 +168,10 @@ impl Read for ChecksInState {
     type Row<'a> = HealthCheck<'a>;
 
     fn new(request: &StateRequest<'_>) -> Result<Self, MethodError> {
+        let mut statuses = vec![Status::Passing, Status::Warning, Status::Critical];
+        statuses.retain(|status| ["any", status.as_str()].contains(&&*request.state));
         Ok(Self {
-            status: request.state.to_string(),
+            statuses,
             selection: Selection::new(&request.options, RowKind::Check)?
                 .on_nodes(request.node_meta.as_ref(), &request.source),
         })
@@ -179,17 +181,22 @@ impl Read for ChecksInState {
         self.selection.keys(WatchKey::Checks)
     }
 
+    fn size(&self, _: &State) -> usize {
+        if self.statuses.is_empty() {
+            0
+        } else {
+            usize::MAX
+        }
+    }
+
     fn rows<'a>(
         &'a self,
         state: &'a State,
         _: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        let checks = state
-            .catalog
-            .nodes()
-            .flat_map(|node| node.checks().map(|check| (&**node, &**check)));
-        let checks = checks
-            .filter(|(_, entry)| ["any", entry.check.status.as_str()].contains(&&*self.status));
+        let nodes = state.catalog.nodes().take(self.size(state));
+        let checks = nodes.flat_map(|node| node.checks().map(|check| (&**node, &**check)));
+        let checks = checks.filter(|(_, entry)| self.statuses.contains(&entry.check.status));
         select(&self.selection, state, checks)
     }
 }

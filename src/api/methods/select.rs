@@ -11,7 +11,7 @@ use crate::types::{NodeName, ServiceName};
 /// A request for instances of one service.
 #[derive(Debug)]
 pub(super) struct OneService {
-    /// `None` for a name that no service can have.
+    /// `None` if no instance can match.
     name: Option<ServiceName>,
     /// Whether its proxies or gateways are asked for, of which there are none.
     pub(super) in_mesh: bool,
@@ -43,9 +43,10 @@ impl OneService {
             .iter()
             .filter(|tag| request.tag_filter && !tag.is_empty());
         selection.tags = tags.map(ToString::to_string).collect();
+        let in_mesh = request.connect || request.ingress;
         Ok(Self {
-            name: request.service_name.parse().ok(),
-            in_mesh: request.connect || request.ingress,
+            name: request.service_name.parse().ok().filter(|_| !in_mesh),
+            in_mesh,
             selection,
         })
     }
@@ -67,8 +68,7 @@ impl OneService {
         &'a self,
         state: &'a State,
     ) -> impl Iterator<Item = (&'a NodeEntry, &'a Instance)> {
-        let name = self.name.iter().filter(|_| !self.in_mesh);
-        name.flat_map(|name| instances_of(state, name))
+        self.name.iter().flat_map(|name| instances_of(state, name))
     }
 }
 

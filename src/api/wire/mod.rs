@@ -39,7 +39,8 @@ pub(crate) use self::rows::{Rows, read_answer};
 pub(crate) use self::service::*;
 pub(crate) use self::status::*;
 pub(crate) use self::value::{
-    Decode, DecodeError, Encode, Fields, Map, Part, Raw, Text, answer_field, decode, encode,
+    Decode, DecodeError, Encode, Fields, Map, Part, Raw, Text, answer_field, bounded, decode,
+    encode,
 };
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Reads the rows of a server's answer into a fragment of the catalog, one by one.
 
-use super::value::ANSWER_ENTRIES_MAX;
+use super::value::answer_reader;
 use super::{
     CheckServiceNode, Decode as _, DecodeError, Fields as _, HealthCheck, Node, NodeInfo,
     NodeService, QueryMeta,
@@ -62,7 +62,7 @@ pub(crate) fn read_answer<'a>(
     rows: Rows,
     into: &mut Fragment,
 ) -> Result<QueryMeta<'a>, DecodeError> {
-    let mut reader = Reader::new(octets).with_allowance(ANSWER_ENTRIES_MAX);
+    let mut reader = answer_reader(octets);
     let mut meta = QueryMeta::default();
     for _ in 0..reader.map()? {
         let key = reader.octets()?;

@@ -3,13 +3,11 @@
 use std::borrow::Cow;
 
 use crate::msgpack::{ReadError, Reader, Writer};
-use crate::store::catalog::fragment::FragmentError;
+use crate::store::catalog::fragment::{ENTRY_WEIGHT, FragmentError, WEIGHT_MAX};
 
 /// Entries of a list or map at most: some records are a hundred times as large in memory as their
 /// shortest form on the wire.
 const ENTRIES_MAX: usize = 4_096;
-/// Entries of all longer lists and maps within the rows of a server's answer.
-pub(super) const ANSWER_ENTRIES_MAX: usize = 400_000;
 
 /// Text that may be anything that Go calls a string: octets that are no UTF-8 are replaced.
 pub(crate) type Text<'a> = Cow<'a, str>;
@@ -55,12 +53,31 @@ impl<E: Into<Mistake>> From<E> for DecodeError {
     }
 }
 
-/// Passes the length of a list or map, unless it is too large.
-fn bounded(count: usize, reader: &mut Reader<'_>) -> Result<usize, Mistake> {
-    if count > ENTRIES_MAX && !reader.spend(count) {
-        return Err(Mistake::Entries { count });
+/// Passes the length of a list or map of `T`, unless it is too large.
+pub(crate) fn bounded<T>(count: usize, reader: &mut Reader<'_>) -> Result<usize, Mistake> {
+    match &mut reader.allowance {
+        None if count > ENTRIES_MAX => return Err(Mistake::Entries { count }),
+        None => {}
+        Some(left) => {
+            // A record weighs as an entry of a fragment does, and a text as one of its tags.
+            let weight = if size_of::<T>() > size_of::<String>() {
+                ENTRY_WEIGHT
+            } else {
+                1
+            };
+            *left = left
+                .checked_sub(count.saturating_mul(weight))
+                .ok_or(FragmentError)?;
+        }
     }
     Ok(count)
+}
+
+/// Reads a server's answer. Its lists may be longer than those of a request, but are bounded together.
+pub(super) fn answer_reader(answer: &[u8]) -> Reader<'_> {
+    let mut reader = Reader::new(answer);
+    reader.allowance = Some(WEIGHT_MAX);
+    reader
 }
 
 /// Encodes one value.
@@ -75,9 +92,9 @@ pub(crate) fn decode<'a, T: Decode<'a>>(octets: &'a [u8]) -> Result<T, DecodeErr
     T::read(&mut Reader::new(octets))
 }
 
-/// Finds a field in a server's answer, whose lists may be long. A missing field reads as nil.
+/// Finds a field in a server's answer. A missing field reads as nil.
 pub(crate) fn answer_field<'a>(answer: &'a [u8], field: &str) -> Result<Reader<'a>, DecodeError> {
-    let mut reader = Reader::new(answer).with_allowance(ANSWER_ENTRIES_MAX);
+    let mut reader = answer_reader(answer);
     for _ in 0..reader.map()? {
         if reader.octets()? == field.as_bytes() {
             return Ok(reader);
@@ -255,7 +272,7 @@ impl<T: Encode> Encode for Box<T> {
 
 impl<'a, T: Decode<'a>> Decode<'a> for Vec<T> {
     fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
-        (0..bounded(reader.array()?, reader)?)
+        (0..bounded::<T>(reader.array()?, reader)?)
             .map(|_| T::read(reader))
             .collect()
     }
@@ -272,9 +289,14 @@ impl<T: Encode> Encode for Vec<T> {
 
 impl<'a, T: Decode<'a>> Decode<'a> for Map<'a, T> {
     fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
-        let pairs = (0..bounded(reader.map()?, reader)?)
+        let pairs = (0..bounded::<T>(reader.map()?, reader)?)
             .map(|_| Ok((Text::read(reader)?, T::read(reader)?)));
-        pairs.collect::<Result<_, _>>().map(Self)
+        let mut pairs = pairs.collect::<Result<Vec<_>, DecodeError>>()?;
+        if reader.allowance.is_some() {
+            // Go writes maps in random order, but equal answers of a server must give equal JSON.
+            pairs.sort_by(|(one, _), (other, _)| one.cmp(other));
+        }
+        Ok(Self(pairs))
     }
 }
 

@@ -22,9 +22,9 @@ use super::view::{CheckSummary, NodeView};
 
 /// What all rows of a fragment may weigh together: an entry counts [`ENTRY_WEIGHT`], each of its
 /// tags and pairs 1. Some 400,000 entries, which take a few hundred megabytes.
-const WEIGHT_MAX: usize = 3_200_000;
+pub const WEIGHT_MAX: usize = 3_200_000;
 /// Weight of a node, a service, an instance or a check.
-const ENTRY_WEIGHT: usize = 8;
+pub const ENTRY_WEIGHT: usize = 8;
 
 /// The rows are too many to be kept. Nothing was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -146,6 +146,8 @@ impl Fragment {
                 nodes: index,
                 services: index,
                 checks: index,
+                // Rows do not tell how often instances changed, but the index moves with them.
+                instance_changes: index.0,
                 ..Tables::default()
             },
             ..Catalog::default()

@@ -4,7 +4,8 @@ use super::*;
 use crate::api::answer::{Answer, RowSource};
 use crate::api::methods::{catalog, coordinate, health};
 use crate::api::wire::{
-    DecodeError, Map, QueryMeta, ServiceRequest, ServicesReply, decode, encode,
+    Decode as _, DecodeError, Map, QueryMeta, ServiceRequest, ServicesReply, answer_field, decode,
+    encode,
 };
 use crate::api::{AllowAll, HealthFilter, Read};
 
@@ -109,7 +110,7 @@ fn an_answer_that_is_cut_off_is_an_error_and_no_shorter_list() {
 }
 
 #[test]
-fn a_map_in_an_answer_may_be_longer_than_one_in_a_request_but_is_bounded() {
+fn a_map_in_an_answer_may_be_longer_than_one_in_a_request() {
     let services = |count: usize| {
         let names = (0..count).map(|number| (format!("s{number:06}").into(), Vec::new()));
         let answer = encode(&ServicesReply {
@@ -122,5 +123,33 @@ fn a_map_in_an_answer_may_be_longer_than_one_in_a_request_but_is_bounded() {
         services(10_000).unwrap()[0].as_object().unwrap().len(),
         10_000
     );
-    assert!(services(400_001).is_err());
+}
+
+#[test]
+fn the_entries_of_an_answer_are_bounded_in_rows_and_within_them() {
+    for (rows, checks) in [(400_001, 0), (200, 4_000)] {
+        let mut answer = Vec::new();
+        let mut writer = Writer::old(&mut answer);
+        writer.map(1);
+        writer.text("Nodes");
+        writer.array(rows);
+        for _ in 0..rows {
+            writer.map(1);
+            writer.text("Checks");
+            writer.array(checks);
+            writer.raw(&vec![0x80; checks]);
+        }
+        let error = shown::<health::ServiceNodes>(HealthFilter::Passing, &answer).unwrap_err();
+        assert!(
+            error.to_string().ends_with("more than 400000 entries"),
+            "{error}"
+        );
+    }
+}
+
+#[test]
+fn the_maps_of_an_answer_are_sorted() {
+    let mut reader = answer_field(b"\x81\xa1M\x82\xa1b\x01\xa1a\x02", "M").unwrap();
+    let map = Map::<u64>::read(&mut reader).unwrap();
+    assert_eq!(serde_json::to_string(&map).unwrap(), r#"{"a":2,"b":1}"#);
 }

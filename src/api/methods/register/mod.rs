@@ -160,12 +160,13 @@ pub(in crate::api) fn rights_to_register<'a>(
     state: &'a State,
 ) -> Vec<Right<'a>> {
     let (node, service) = (&registration.node, registration.service.as_ref());
-    let (host, mut rights) = (state.catalog.node(&node.name), Vec::new());
+    let (mut host, mut rights) = (state.catalog.node(&node.name), Vec::new());
     if !registration.skip_node_update || host.is_none() {
         rights.push(Resource::NODE.write(node.name.as_str()));
         // A known id under a new name renames that node.
         let renamed = node.id.and_then(|id| state.catalog.node_by_id(id));
         rights.extend(renamed.map(|entry| right_to_change(entry, None)));
+        host = renamed.or(host);
     }
     rights.extend(service.map(|service| Resource::SERVICE.write(service.name.as_str())));
     let Some(host) = host else { return rights };

@@ -35,6 +35,7 @@ async fn call(fixture: &Fixture, method: &str, token: &str, more: Value) -> Call
         "Datacenter": "dc1", "Token": token, "Node": "safe", "Address": "10.0.0.1", "State": "any",
         "ServiceName": "vault", "Service": {"ID": "v", "Service": "vault"}, "Name": "safe",
         "Check": {"CheckID": "c", "ServiceID": "v"}, "Coord": {"Vec": vec![0; 8]}, "Operation": "list",
+        "ID": "00000000-0000-4000-8000-000000000001",
     });
     for (key, value) in more.as_object().into_iter().flatten() {
         request[key] = value.clone();
@@ -112,6 +113,11 @@ async fn no_write_changes_or_replaces_an_entry_that_the_token_may_not_change() {
             "Catalog.Register",
             "vault",
             json!({"Service": null, "Check": {"CheckID": "c"}}),
+        ),
+        (
+            "Catalog.Register",
+            "vault",
+            json!({"Node": "renamed", "Service": {"ID": "v", "Service": "web"}}),
         ),
         ("Catalog.Deregister", "safe", Value::Null),
         ("Catalog.Deregister", "vault", json!({"ServiceID": "v"})),
