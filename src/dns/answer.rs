@@ -23,7 +23,7 @@ use crate::store::Reader;
 use crate::store::catalog::index::{NodeView, ServiceView};
 use crate::store::catalog::state::AddressOwner;
 
-use super::behind::{ConfirmedNames, Leader, LookupMiss};
+use super::behind::{Leader, LookupMiss, UpstreamFacts};
 use super::cache::{Cache, View};
 use super::compress::NameParts;
 use super::edns::{Code, Edns, Text};
@@ -295,7 +295,7 @@ impl Tools {
     }
 
     /// Begins with a query, of which `known` is known.
-    fn begin(&mut self, query: &[u8], known: Option<&ConfirmedNames>) {
+    fn begin(&mut self, query: &[u8], known: Option<&UpstreamFacts>) {
         self.lack = None;
         self.torn = false;
         if self.memory != Memory::Whole {
@@ -358,7 +358,7 @@ impl Responder {
         &mut self,
         received: &ReceivedQuery,
         buffer: &mut [u8],
-        known: Option<&ConfirmedNames>,
+        known: Option<&UpstreamFacts>,
     ) -> Reply {
         if !Arc::ptr_eq(self.newest.load(), &self.settings) {
             // TTLs are kept beside the slots.
@@ -412,14 +412,14 @@ impl Handler for Responder {
     /// Never defers to the leader, however old this server's state is: stale answers are marked, or
     /// SERVFAIL where `allow_stale` is off. Takes the time that it takes.
     fn handle_alone(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply {
-        self.respond(received, buffer, Some(&ConfirmedNames::alone()))
+        self.respond(received, buffer, Some(&UpstreamFacts::alone()))
     }
 
     fn handle_knowing(
         &mut self,
         received: &ReceivedQuery,
         buffer: &mut [u8],
-        known: &ConfirmedNames,
+        known: &UpstreamFacts,
     ) -> Reply {
         self.respond(received, buffer, Some(known))
     }
@@ -461,7 +461,7 @@ struct Exchange<'a> {
     /// Most octets of the reply.
     octets_max: usize,
     /// What the slow path has learned; `None` on a worker.
-    known: Option<&'a ConfirmedNames>,
+    known: Option<&'a UpstreamFacts>,
 }
 
 impl Exchange<'_> {

@@ -22,7 +22,7 @@ pub enum Upstream {
     /// Nobody: memory is all there is.
     #[default]
     Nobody,
-    /// The leader, by way of the server's directory, once this server takes part in the cluster.
+    /// The leader, by way of the server's API, once this server takes part in the cluster.
     Leader(Arc<OnceLock<Api>>),
     /// Servers, by way of the client agent's views.
     Servers(Views),
@@ -44,7 +44,7 @@ pub enum LookupMiss {
 
 /// What was learned for one query.
 #[derive(Clone, Debug, Default)]
-pub struct ConfirmedNames {
+pub struct UpstreamFacts {
     pub(super) names: Vec<(ViewKey, Presence)>,
     pub(super) leader: Leader,
     /// Whether nobody can be asked for names.
@@ -71,7 +71,7 @@ pub(super) enum UpstreamError {
     Failed,
 }
 
-impl ConfirmedNames {
+impl UpstreamFacts {
     /// Nobody is left to be asked.
     pub(super) fn alone() -> Self {
         Self {
@@ -87,11 +87,11 @@ impl Upstream {
     pub(super) async fn settle<T>(
         &self,
         limit: Instant,
-        mut attempt: impl FnMut(&ConfirmedNames) -> Result<Option<T>, LookupMiss> + Send,
+        mut attempt: impl FnMut(&UpstreamFacts) -> Result<Option<T>, LookupMiss> + Send,
     ) -> Result<T, UpstreamError> {
         let mut known = match self {
-            Self::Nobody => ConfirmedNames::alone(),
-            Self::Leader(_) | Self::Servers(_) => ConfirmedNames::default(),
+            Self::Nobody => UpstreamFacts::alone(),
+            Self::Leader(_) | Self::Servers(_) => UpstreamFacts::default(),
         };
         for _ in 0..ASKED_MAX {
             match attempt(&known) {

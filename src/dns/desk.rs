@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 
 use super::batch::OCTETS_MAX;
-use super::behind::{ConfirmedNames, LookupMiss};
+use super::behind::{LookupMiss, UpstreamFacts};
 use super::handler::{Handler, QuerySummary, ReceivedQuery, Reply};
 use super::server::Handlers;
 
@@ -64,7 +64,7 @@ pub(crate) trait Memory: Send + Sync {
         &self,
         query: &[u8],
         received: &ReceivedQuery,
-        known: &ConfirmedNames,
+        known: &UpstreamFacts,
     ) -> Result<Option<(Vec<u8>, QuerySummary)>, LookupMiss>;
 }
 
@@ -73,7 +73,7 @@ impl<H: Handler> Memory for Desks<H> {
         &self,
         query: &[u8],
         received: &ReceivedQuery,
-        known: &ConfirmedNames,
+        known: &UpstreamFacts,
     ) -> Result<Option<(Vec<u8>, QuerySummary)>, LookupMiss> {
         self.with(query, |handler, buffer| {
             match handler.handle_knowing(received, buffer, known) {

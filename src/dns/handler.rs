@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use super::behind::{ConfirmedNames, LookupMiss};
+use super::behind::{LookupMiss, UpstreamFacts};
 
 /// How a query came.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,7 +67,7 @@ pub trait Handler: Send + 'static {
         &mut self,
         received: &ReceivedQuery,
         buffer: &mut [u8],
-        known: &ConfirmedNames,
+        known: &UpstreamFacts,
     ) -> Reply {
         let _ = known;
         self.handle_alone(received, buffer)

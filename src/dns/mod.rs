@@ -47,7 +47,7 @@ mod tcp;
 mod zone;
 
 pub use answer::{Responder, Sources};
-pub use behind::{ConfirmedNames, LookupMiss, Upstream};
+pub use behind::{LookupMiss, Upstream, UpstreamFacts};
 pub use config::Config;
 pub use counters::Totals;
 pub use engine::{Handle, StartError, start};

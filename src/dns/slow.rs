@@ -19,7 +19,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, oneshot};
 
-use super::behind::{ConfirmedNames, Upstream, UpstreamError};
+use super::behind::{Upstream, UpstreamError, UpstreamFacts};
 use super::config::SlowLimits;
 use super::counters::Counters;
 use super::desk::Memory;
@@ -229,7 +229,7 @@ impl Pool {
         drop(working);
         self.help.freshness.loaded_by(limit).await;
         let mut working = Some(self.working().await?);
-        let attempt = |known: &ConfirmedNames| {
+        let attempt = |known: &UpstreamFacts| {
             let answer = self.memory.answer(&job.query, &received, known);
             // Who waits for others keeps nobody from working.
             working = None;

@@ -2,7 +2,7 @@
 //!
 //! Owns the log and its disk (`log_store`), snapshots, what servers say to each other on 8300
 //! (`network`), who leads, and how a command gets from any server into the log (`proposer`). What
-//! commands mean is the catalog's; who is a server is committed by `leader`.
+//! commands mean is the catalog's; who is a server is decided by `leader`.
 //!
 //! **Invariant**: acknowledged means durable on a majority and applied here.
 //! **Invariant**: openraft is named in this module only.

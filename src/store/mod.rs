@@ -1,6 +1,6 @@
 //! The replicated state: the list of its tables.
 //!
-//! A table is a folder, and its lines in this file. Its type has `apply` for its own operations, and
+//! A table has a folder, and some lines in this file. Its type has `apply` for its own operations, and
 //! `react` if it follows another table. The arguments of `apply` say which tables it reads; it refuses
 //! before it changes anything. The other files here name no table.
 //!
@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-// The catalog brings what is derived from a state for DNS, and the first sections of a snapshot.
+// The catalog brings the projection of a state for DNS, and the first sections of a snapshot.
 use self::catalog::index::DnsIndex as Projection;
 use self::catalog::snapshot as first_sections;
 use self::change::{At, Broken, Stop};

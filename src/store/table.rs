@@ -2,6 +2,7 @@
 //!
 //! A removed name leaves no tombstone. The table keeps only the index of its last removal, which then
 //! counts for every missing name and every prefix. So no index goes back, and memory stays bounded.
+//! A removal still wakes only the long polls of that name and of its prefixes.
 
 use std::io;
 use std::ops::Bound::{Included, Unbounded};

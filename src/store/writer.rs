@@ -1,6 +1,6 @@
-//! Applies the log and publishes the state.
+//! Applies the log and publishes the state, with its projection: the views that DNS answers from.
 //!
-//! **Invariant**: the `Writer` is not `Clone`, and moves into the part that orders the log.
+//! **Invariant**: the `Writer` is not `Clone`. On a server, Raft's state machine owns it.
 //! **Invariant**: a command changes everything that it names or, if it is refused, nothing.
 //! **Invariant**: a batch is published in this order: projection, state, wake-ups, outcomes. A caller
 //! that has seen an outcome or an index finds at least that state in DNS and HTTP.
@@ -19,7 +19,7 @@ use crate::types::Index;
 /// A broken invariant while applying: a bug or a damaged log, never a user's mistake. Nothing of
 /// the batch was published; the caller stops writing and says why, DNS goes on from memory.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("catalog is corrupt at index {index}: {what}")]
+#[error("the state is corrupt at index {index}: {what}")]
 pub struct Corrupt {
     /// Position in the log.
     pub index: Index,

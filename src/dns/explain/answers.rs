@@ -11,7 +11,7 @@ use crate::clock;
 
 use super::super::answer::{Responder, Sources};
 use super::super::batch::OCTETS_MAX;
-use super::super::behind::ConfirmedNames;
+use super::super::behind::UpstreamFacts;
 use super::super::encode::rtype;
 use super::super::handler::{Handler, ReceivedQuery, Reply, Transport};
 use super::super::question::CLASS_IN;
@@ -125,7 +125,7 @@ async fn ask(
         Answer::NotCovered => {}
     }
     let attempt =
-        |known: &ConfirmedNames| match responder.handle_knowing(&received, &mut buffer, known) {
+        |known: &UpstreamFacts| match responder.handle_knowing(&received, &mut buffer, known) {
             Reply::Send(octets) => Ok(buffer.get(..octets).map(<[u8]>::to_vec)),
             Reply::Drop => Ok(None),
             Reply::Slow => responder.lacks().map_or(Ok(None), Err),

@@ -71,14 +71,14 @@ enum Stage {
     Encrypted { octets: usize },
     Content,
     Compressed { scanner: Scanner },
-    Message(Delimiter),
+    Message(EndScanner),
     Complete { octets: usize },
     Dropped(DropReason),
 }
 
 /// How the end of a message is found. All scanners begin behind the type octet.
 #[derive(Debug)]
-enum Delimiter {
+enum EndScanner {
     /// It is a single map.
     Map { scanner: Scanner },
     /// A map says what follows.
@@ -243,10 +243,10 @@ fn begin(content: &[u8], compressed: bool) -> Result<Option<Stage>, DropReason> 
             scanner: Scanner::new(1, STREAM_OCTETS_MAX),
         },
         kind::COMPRESSED => return Err(DropReason::Malformed("nested compression")),
-        kind::PING | kind::ACK | kind::ERROR => Stage::Message(Delimiter::Map {
+        kind::PING | kind::ACK | kind::ERROR => Stage::Message(EndScanner::Map {
             scanner: Scanner::new(1, SMALL_OCTETS_MAX),
         }),
-        kind::PUSH_PULL | kind::USER => Stage::Message(Delimiter::Head {
+        kind::PUSH_PULL | kind::USER => Stage::Message(EndScanner::Head {
             kind,
             scanner: Scanner::new(1, SMALL_OCTETS_MAX),
         }),
@@ -258,7 +258,7 @@ fn begin(content: &[u8], compressed: bool) -> Result<Option<Stage>, DropReason> 
     }))
 }
 
-impl Delimiter {
+impl EndScanner {
     /// The next stage, if `content` has what this one waits for.
     fn advance(&mut self, content: &[u8]) -> Result<Option<Stage>, MessageError> {
         let body = content.get(1..).unwrap_or_default();

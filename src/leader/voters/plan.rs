@@ -56,7 +56,7 @@ pub(super) struct Plan {
     pub(super) change: Option<(Change, String)>,
     /// What is not done though gossip asks for it, and why.
     pub(super) refused: Vec<String>,
-    /// Who is to be called before more can be committed.
+    /// Who is to be called before more can be decided.
     pub(super) calls: BTreeSet<Place>,
     /// Whether time alone will bring another decision.
     pub(super) soon: bool,

@@ -29,7 +29,7 @@ use super::pending::DirtyEntries;
 use super::state::{LocalCheck, LocalState};
 use super::turns::Turns;
 use files::FromFiles;
-use kept::DiskState;
+use kept::DiskBacklog;
 use runs::FirstRuns;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,7 +56,7 @@ pub(super) struct Core {
     pending: DirtyEntries,
     generation: u64,
     files: FromFiles,
-    keeping: DiskState,
+    keeping: DiskBacklog,
 }
 
 impl Core {
@@ -76,7 +76,7 @@ impl Core {
             pending,
             generation: 0,
             files: FromFiles::default(),
-            keeping: DiskState::default(),
+            keeping: DiskBacklog::default(),
         }
     }
 

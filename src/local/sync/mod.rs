@@ -67,9 +67,9 @@ impl Counts {
 
 /// What the log says of failures: not the same thing again and again.
 #[derive(Debug, Default)]
-struct FailureLog(Option<MethodError>);
+struct LastFailure(Option<MethodError>);
 
-impl FailureLog {
+impl LastFailure {
     /// A round has failed. Whether that is to be told: it is the first time, or for another reason.
     fn failure(&mut self, error: &MethodError) -> bool {
         let before = self.0.replace(error.clone());
@@ -88,7 +88,7 @@ impl Sync {
         let begin = clock::now();
         let mut compare_at = begin;
         let mut pause = self.config.retry_min;
-        let mut told = FailureLog::default();
+        let mut told = LastFailure::default();
         let mut held = DeferredEntries::new(&self.config);
         loop {
             tokio::select! {

@@ -537,7 +537,7 @@ fn only_what_would_be_refused_again_is_a_refusal() {
 
 #[test]
 fn the_same_failure_is_told_once() {
-    let mut told = FailureLog::default();
+    let mut told = LastFailure::default();
     let no_servers = || MethodError::NoServers;
     let no_path = MethodError::NoPathToDatacenter;
     assert!(!told.success());

@@ -46,9 +46,9 @@ pub(super) fn check(
         newest: answers.newest(),
     };
     match (purpose, request) {
-        (Purpose::Log | Purpose::Signs, Request::Append(request)) => sender().append(request),
-        (Purpose::Signs, Request::Vote { request, .. }) => sender().vote(request),
-        (Purpose::Signs, Request::Transfer(request)) => sender().transfer(request),
+        (Purpose::Log | Purpose::Heartbeats, Request::Append(request)) => sender().append(request),
+        (Purpose::Heartbeats, Request::Vote { request, .. }) => sender().vote(request),
+        (Purpose::Heartbeats, Request::Transfer(request)) => sender().transfer(request),
         (Purpose::Snapshot, Request::SnapshotPart(octets)) if octets.0.len() > PART_OCTETS => {
             Err(invalid("a part of a snapshot that is too long"))
         }

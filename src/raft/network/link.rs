@@ -187,7 +187,7 @@ impl Link {
 /// to repeat what was lost.
 fn silence(purpose: Purpose) -> Duration {
     match purpose {
-        Purpose::Signs => Duration::from_millis(1_500),
+        Purpose::Heartbeats => Duration::from_millis(1_500),
         _ => Duration::from_secs(5),
     }
 }

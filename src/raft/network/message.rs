@@ -34,7 +34,7 @@ pub(super) enum Purpose {
     /// Entries of the log, in their order.
     Log,
     /// Heartbeats, votes, and the transfer of the lead: short messages that wait for nothing.
-    Signs,
+    Heartbeats,
     /// One snapshot after the other.
     Snapshot,
     /// Commands and reads that a follower brings to the leader.
@@ -50,7 +50,7 @@ impl Purpose {
     pub(super) fn as_str(self) -> &'static str {
         match self {
             Self::Log => "log",
-            Self::Signs => "signs",
+            Self::Heartbeats => "signs",
             Self::Snapshot => "snapshot",
             Self::Asks => "asks",
             Self::Inquiry => "inquiry",

@@ -102,7 +102,7 @@ impl Network {
             self.signs.retain(|_, target| Arc::strong_count(target) > 1);
         }
         let dialler = &self.dialler;
-        let new = || Target::new(dialler, id, peer.address, Purpose::Signs);
+        let new = || Target::new(dialler, id, peer.address, Purpose::Heartbeats);
         let target = self.signs.entry(id).or_insert_with(new);
         target.set_known(peer.address);
         Arc::clone(target)

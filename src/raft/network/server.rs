@@ -288,7 +288,7 @@ fn message_octets_max(purpose: Purpose) -> usize {
     match purpose {
         Purpose::Log => FRAME_OCTETS_MAX,
         Purpose::Asks => COMMAND_OCTETS_MAX + (64 << 10),
-        Purpose::Signs | Purpose::Snapshot | Purpose::Inquiry | Purpose::Identity(_) => {
+        Purpose::Heartbeats | Purpose::Snapshot | Purpose::Inquiry | Purpose::Identity(_) => {
             SHORT_OCTETS_MAX
         }
     }

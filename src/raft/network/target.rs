@@ -202,12 +202,12 @@ fn accepted(first: &First<Welcome>, hello: &Hello) -> Result<bool, String> {
     }
 }
 
-type DialState = Result<Arc<Link>, DialError>;
+type DialOutcome = Result<Arc<Link>, DialError>;
 
 #[derive(Debug)]
 enum Slot {
     Idle,
-    Dialling(watch::Receiver<Option<DialState>>),
+    Dialling(watch::Receiver<Option<DialOutcome>>),
     Open(Arc<Link>),
 }
 
@@ -251,7 +251,7 @@ impl Target {
     ///
     /// # Errors
     /// [`DialError`].
-    pub(super) async fn link(self: &Arc<Self>) -> DialState {
+    pub(super) async fn link(self: &Arc<Self>) -> DialOutcome {
         let mut dialling = {
             let mut slot = lock(&self.slot);
             match &*slot {
@@ -282,7 +282,7 @@ impl Target {
         }
     }
 
-    async fn dial(&self, done: &watch::Sender<Option<DialState>>) {
+    async fn dial(&self, done: &watch::Sender<Option<DialOutcome>>) {
         let dialler = &self.dialler;
         let met = self.meet().await;
         let made = met.map(|met| {

@@ -76,7 +76,7 @@ impl Cluster {
             .map(|it| it.0)
     }
 
-    /// Carries out what is committed until nothing is, as long as there is a majority.
+    /// Carries out what is decided until nothing is, as long as there is a majority.
     fn settle(&mut self) {
         let mut steps = 0;
         while self.has_majority()

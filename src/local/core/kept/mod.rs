@@ -21,7 +21,7 @@ use super::Core;
 
 /// Ids of what the disk may have otherwise, and what a start has yet to take up.
 #[derive(Debug, Default)]
-pub(super) struct DiskState {
+pub(super) struct DiskBacklog {
     /// Whether there is a disk to keep anything on.
     on: bool,
     services: BTreeSet<ServiceId>,
@@ -43,7 +43,7 @@ pub(super) struct SavedReport {
     pub(super) until: Option<Instant>,
 }
 
-impl DiskState {
+impl DiskBacklog {
     pub(super) fn service(&mut self, id: &ServiceId) {
         if self.on {
             self.services.insert(id.clone());

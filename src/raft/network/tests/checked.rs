@@ -137,7 +137,7 @@ async fn numbers_that_nobody_counts_to_are_refused() {
             request.prev_log_id = at(1, index);
         }));
     }
-    are_refused(Purpose::Signs, signs).await;
+    are_refused(Purpose::Heartbeats, signs).await;
     let end = |vote, meta| Request::SnapshotEnd {
         vote,
         meta,
@@ -162,7 +162,7 @@ async fn who_has_a_log_believes_in_no_leader_far_ahead() {
     let request = with(|request| {
         request.vote = VoteOf::<Types>::new_committed(term, LEADER);
     });
-    assert_eq!(asked(&world, Purpose::Signs, request).await, None);
+    assert_eq!(asked(&world, Purpose::Heartbeats, request).await, None);
     assert_eq!(world.counts.violations.get(), 1);
 }
 
@@ -195,7 +195,7 @@ async fn who_is_far_behind_catches_up() {
             request.prev_log_id = Some(log_id::<Types>(term, LEADER, index));
             request.entries.clear();
         });
-        let answered = asked(&world, Purpose::Signs, request).await;
+        let answered = asked(&world, Purpose::Heartbeats, request).await;
         let taken = Response::Append(AppendEntriesResponse::Success);
         assert_eq!(answered, Some(taken));
     }
@@ -240,7 +240,7 @@ async fn a_server_speaks_for_itself_only() {
         transfer(led),
         transfer(candidate(1)),
     ];
-    are_refused(Purpose::Signs, signs).await;
+    are_refused(Purpose::Heartbeats, signs).await;
     let ends = [led, candidate(1)].map(|vote| Request::SnapshotEnd {
         vote,
         meta: meta(),

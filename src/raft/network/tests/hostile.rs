@@ -319,7 +319,7 @@ async fn a_hello_and_then_silence_is_ended() {
     let world = World::new(Some(CLUSTER), Some(CLUSTER)).await;
     for purpose in [
         Purpose::Log,
-        Purpose::Signs,
+        Purpose::Heartbeats,
         Purpose::Snapshot,
         Purpose::Asks,
     ] {
@@ -363,7 +363,7 @@ proptest! {
     #[test]
     fn arbitrary_octets_end_a_connection_and_no_more(
         purpose in prop::sample::select(vec![
-            Purpose::Log, Purpose::Signs, Purpose::Snapshot, Purpose::Asks,
+            Purpose::Log, Purpose::Heartbeats, Purpose::Snapshot, Purpose::Asks,
         ]),
         bodies in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..200), 0..8),
         rest in prop::collection::vec(any::<u8>(), 0..50),

@@ -100,7 +100,7 @@ async fn who_does_not_keep_a_part_in_time_is_not_waited_for() {
 #[tokio::test(start_paused = true)]
 async fn signs_of_life_alone_hold_no_place_however_they_come() {
     let world = World::new(Some(CLUSTER), Some(CLUSTER)).await;
-    let mut connection = piped(&world, Purpose::Signs).await;
+    let mut connection = piped(&world, Purpose::Heartbeats).await;
     let ping = |number| {
         let mut octets = Vec::new();
         let body = Request::Ping;

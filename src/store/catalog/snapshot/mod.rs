@@ -1,7 +1,7 @@
 //! Sections 1 to 3 of a snapshot: the indexes, all services, then each node with what is on it.
 //!
-//! Coordinates stand with their nodes here, as before they had a table, so that servers of both
-//! releases read each other's snapshots.
+//! Coordinates stand with their nodes here, as before they had a table, so that earlier builds
+//! can read a snapshot during an upgrade.
 
 mod rows;
 
