@@ -264,8 +264,24 @@ async fn who_failed_keeps_its_vote_until_an_operator_takes_it() {
     cluster.all_have_voters(&["s1", "s2", "s3"]).await;
     let address = format!("{}:8300", cluster.servers[2].ip);
     let path = format!("/v1/operator/raft/peer?address={address}");
-    let http = cluster.servers[leader].http();
-    http.delete(&path, &json!(null)).await.unwrap();
+    let mut interrupted = false;
+    within(async || {
+        // With two voters left, a stall of either costs the leader its lease for a moment.
+        let leader = &cluster.servers[cluster.elects().await];
+        let Err(error) = leader.http().delete(&path, &json!(null)).await else {
+            return true;
+        };
+        let text = error.to_string();
+        let is_passing = text.contains("does not lead") || text.contains("under way");
+        interrupted |= is_passing;
+        // The next leadership finishes a removal that was begun.
+        assert!(
+            is_passing || interrupted && text.contains("not found"),
+            "{text}"
+        );
+        !is_passing
+    })
+    .await;
     cluster.all_have_voters(&["s1", "s2"]).await;
     load.goes_on_at(&[0, 1]).await;
     load.finish(&cluster).await;
