@@ -10,8 +10,8 @@
 //!
 //! `idle ROUNDS SECONDS AGENTS HERALD [CONSUL]` shows what idle client agents cost.
 //!
-//! `storm ROUNDS AGENTS HERALD [CONSUL]` starts many client agents at once. These three also measure
-//! the build of herald that the variable `BEFORE` names.
+//! `storm ROUNDS AGENTS HERALD [CONSUL]` starts many client agents at once. These three and
+//! `registrations` also measure the build of herald that the variable `BEFORE` names.
 //!
 //! `clients ROUNDS SECONDS LOAD HERALD` asks a client agent and a server, with `benches/overload`'s
 //! load.
@@ -79,7 +79,7 @@ async fn carry_out(arguments: &[&str], place: &Place) -> Result<()> {
         ["registrations", rounds, seconds, programs @ ..] if !programs.is_empty() => {
             let rounds = rounds.parse().context("ROUNDS")?;
             let time = Duration::from_secs(seconds.parse().context("SECONDS")?);
-            registrations::measure(rounds, time, &beside(programs), place).await
+            registrations::measure(rounds, time, &with_before(programs), place).await
         }
         ["visible", samples, programs @ ..] if !programs.is_empty() => {
             let samples = samples.parse().context("SAMPLES")?;
