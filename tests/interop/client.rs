@@ -11,7 +11,7 @@ use crate::support::http::Reply;
 async fn pair(group: u8) -> Option<(HttpAgent, HttpAgent)> {
     let server = HttpAgent::consul("s", address(group, 1), Role::Server, json!({})).await?;
     server.leads().await;
-    let client = HttpAgent::herald("h", address(group, 2), Role::Client, json!({})).await;
+    let client = HttpAgent::herald("h", address(group, 2), Role::Client, json!({"ui": true})).await;
     let joined = client.join(server.address).await;
     assert_eq!(joined.code, 0, "{}", joined.err);
     sees(&server, "h", "alive").await;
@@ -140,4 +140,50 @@ async fn a_herald_client_waits_at_a_consul_server_and_passes_its_refusals_on() {
         .await;
     assert_eq!((gone.status, gone.text().trim()), (200, "true"));
     assert!(!server.has_node("x").await);
+}
+
+#[tokio::test]
+async fn a_herald_client_selects_rows_also_where_a_consul_server_cannot() {
+    let Some((server, client)) = pair(182).await else {
+        return;
+    };
+    let register = async |node: &str, service: &str, status: &str| {
+        let body = json!({
+            "Node": node, "Address": "10.0.0.1", "NodeMeta": {"rack": node},
+            "Service": {"Service": service, "Tags": [node]},
+            "Check": {"Name": service, "ServiceID": service, "Status": status},
+        });
+        assert_eq!(server.put("/v1/catalog/register", &body).await.status, 200);
+    };
+    register("a", "web", "passing").await;
+    register("b", "web", "warning").await;
+    for query in [
+        "passing",
+        "tag=A",
+        "node-meta=rack:a",
+        "filter=Node.Node==a",
+    ] {
+        let rows = client
+            .get(&format!("/v1/health/service/web?{query}"))
+            .await
+            .json();
+        assert_eq!(
+            (&rows[0]["Node"]["Node"], &rows[1]),
+            (&json!("a"), &Value::Null),
+            "{query}"
+        );
+    }
+    let path = "/v1/catalog/services?filter=Node==a";
+    let mut seen = client.get(path).await;
+    assert_eq!(seen.json(), json!({"web": ["a"]}));
+    let watch = async {
+        // The agents' own registrations may end a wait too.
+        while seen.json()["db"].is_null() {
+            let index = seen.index();
+            seen = client.get(&format!("{path}&index={index}")).await;
+            assert!(seen.index() > index);
+        }
+    };
+    tokio::join!(watch, register("a", "db", "passing"));
+    assert!(client.get("/ui/").await.text().contains("<td>web</td>"));
 }
