@@ -41,6 +41,10 @@ impl Source for Remote {
         })
     }
 
+    fn take_moved(&self) -> bool {
+        self.servers.rotation.take_moved()
+    }
+
     fn heartbeat(
         &self,
         index: Index,

@@ -18,6 +18,10 @@ pub(super) async fn until_change(shared: &Shared, index: Index) {
     let send = |wait| shared.source.heartbeat(index, wait, pace.limit);
     let mut follows = false;
     loop {
+        if shared.source.take_moved() {
+            // Heartbeats tell nothing about the server before, so the long polls must leave it too.
+            shared.woken.send_replace(());
+        }
         let answer = if follows && is_idle(shared) {
             tokio::select! {
                 answer = send(pace.idle_wait) => answer,

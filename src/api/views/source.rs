@@ -71,6 +71,9 @@ pub(in crate::api) trait Source: Debug + Send + Sync + 'static {
     /// Reads one thing.
     fn read<'a>(&'a self, wanted: &'a ViewKey, how: &'a ReadOptions) -> PictureFuture<'a>;
 
+    /// Whether calls go to another server than when this was last asked.
+    fn take_moved(&self) -> bool;
+
     /// Waits up to `wait` until `consul` has an index above `index`, or the server knows no leader.
     /// Gives a picture without content; `None` if no answer comes within `limit` more, or the servers
     /// take no heartbeats.

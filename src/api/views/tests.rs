@@ -28,6 +28,7 @@ struct Servers {
     heartbeats: AtomicUsize,
     /// Whether they take no heartbeats, as those of Consul.
     foreign: AtomicBool,
+    moved: AtomicBool,
 }
 
 impl Servers {
@@ -94,6 +95,10 @@ impl Servers {
 impl Source for Servers {
     fn read<'a>(&'a self, wanted: &'a ViewKey, how: &'a ReadOptions) -> PictureFuture<'a> {
         Box::pin(self.answer(wanted, how))
+    }
+
+    fn take_moved(&self) -> bool {
+        self.moved.swap(false, Ordering::Relaxed)
     }
 
     fn heartbeat(
@@ -517,4 +522,22 @@ async fn servers_without_heartbeats_are_read_at_every_beat() {
     world.servers.foreign.store(true, Ordering::Relaxed);
     let counts = count_a_minute(&world).await;
     assert!(matches!(counts, [_, 29..=30, 29..=30]), "{counts:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_polls_move_to_another_server_with_the_heartbeats() {
+    let world = World::new(Config::default());
+    world.servers.set("consul", Some(8300));
+    world.servers.set("web", Some(80));
+    world.want("web").await.unwrap();
+    pass(SECOND * 5).await;
+    let [_, staying, _] = count_a_minute(&world).await;
+    let moves = async {
+        for _ in 0..5 {
+            pass(SECOND * 10).await;
+            world.servers.moved.store(true, Ordering::Relaxed);
+        }
+    };
+    let ([_, moving, _], ()) = tokio::join!(count_a_minute(&world), moves);
+    assert_eq!((staying, moving), (1, 5));
 }

@@ -45,12 +45,15 @@ struct Order {
     /// The order without failures. It is random, which spreads the agents, and stays, so that an agent
     /// needs only one mux.
     preferred: Vec<SocketAddr>,
+    has_moved: bool,
 }
 
 impl Rotation {
     /// Takes the list that gossip gives: new ones enter at a random place, those not in it go.
     pub fn set(&self, servers: &[SocketAddr]) {
-        let Order { current, preferred } = &mut *self.lock();
+        let Order {
+            current, preferred, ..
+        } = &mut *self.lock();
         current.retain(|server| servers.contains(server));
         preferred.retain(|server| servers.contains(server));
         for server in servers {
@@ -79,10 +82,16 @@ impl Rotation {
 
     /// A call failed: that server, if it is still the first, goes to the end.
     pub fn failed(&self, server: SocketAddr) {
-        let known = &mut self.lock().current;
-        if known.first() == Some(&server) {
-            known.rotate_left(1);
+        let order = &mut *self.lock();
+        if order.current.first() == Some(&server) {
+            order.current.rotate_left(1);
+            order.has_moved |= order.current.len() > 1;
         }
+    }
+
+    /// Whether a failure or a return has made another server the first since the last call.
+    pub fn take_moved(&self) -> bool {
+        std::mem::take(&mut self.lock().has_moved)
     }
 
     /// Returns to the preferred order. Whether another server is the first now.
@@ -90,6 +99,7 @@ impl Rotation {
         let order = &mut *self.lock();
         let has_moved = order.current.first() != order.preferred.first();
         order.current.clone_from(&order.preferred);
+        order.has_moved |= has_moved;
         has_moved
     }
 

@@ -37,6 +37,7 @@ impl Watched {
         let rotation = Arc::new(rotation(servers));
         // Servers are called in the order of the test.
         *rotation.lock() = Order {
+            has_moved: false,
             current: servers.to_vec(),
             preferred: servers.to_vec(),
         };
@@ -254,4 +255,21 @@ async fn the_preferred_server_is_tried_again_after_two_to_three_minutes() {
     // The preferred one does not answer, which makes this one the first again.
     server.sees(|seen| seen.count("Status.Ping") == 1).await;
     assert_eq!(watched.order()[0], server.address);
+}
+
+#[test]
+fn each_move_to_another_server_is_told_once() {
+    let rotation = Rotation::default();
+    let servers = [1, 2].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+    rotation.set(&servers[..1]);
+    rotation.failed(servers[0]);
+    assert!(!rotation.take_moved());
+    rotation.set(&servers);
+    rotation.failed(rotation.first().unwrap());
+    assert_eq!(
+        [rotation.take_moved(), rotation.take_moved()],
+        [true, false]
+    );
+    rotation.restore();
+    assert!(rotation.take_moved());
 }
