@@ -1,5 +1,5 @@
 //! The fields of a snapshot's entries: what the state knows beside the model. As those of the model
-//! they are for ever: see the invariants of `catalog::stored`.
+//! they are for ever: see the invariants of `store::stored`.
 
 use crate::store::catalog::edit::build::{NodeRow, Row, ServiceRow};
 use crate::store::catalog::state::{CheckEntry, Instance, NodeEntry, ServiceEntry, Tables};
