@@ -9,12 +9,11 @@ use crate::api::views::{
     CONTACT_MAX, Content, Picture, PictureFuture, ReadOptions, Source, ViewKey,
 };
 use crate::api::wire::{
-    DatacenterRequest, Decode, HEARTBEAT, HeartbeatRequest, NodeRequest, QueryMeta, Rows,
-    ServiceRequest, encode, read_answer,
+    DatacenterRequest, HEARTBEAT, HeartbeatRequest, NodeRequest, QueryMeta, Rows, ServiceRequest,
+    decode, encode, read_answer,
 };
 use crate::api::{MethodError, Read as _, ReadMeta};
 use crate::clock;
-use crate::msgpack::Reader;
 use crate::rpc::{BoxFuture, CallError, CallerError};
 use crate::store::catalog::Catalog;
 use crate::store::catalog::fragment::Fragment;
@@ -166,7 +165,7 @@ impl Remote {
             servers.heartbeats_from.store(Some(later.into()));
         }
         let octets = answer.ok()?;
-        let picture = empty_picture(QueryMeta::read(&mut Reader::new(&octets)).ok()?);
+        let picture = empty_picture(decode(&octets).ok()?);
         if picture.last_contact > CONTACT_MAX {
             // That is longer than an election takes: the others may have a leader.
             servers.rotation.failed(server);

@@ -9,7 +9,7 @@ use crate::filter::{HealthRow, RowKind, check_row};
 use crate::store::Scope;
 use crate::store::State;
 use crate::store::catalog::{CheckEntry, NodeEntry, WatchKey};
-use crate::types::{Datacenter, NodeName, Status};
+use crate::types::{Datacenter, NodeName, Status, StatusError};
 
 /// Lists the instances of a service with their nodes and checks.
 #[derive(Debug)]
@@ -157,7 +157,7 @@ impl Read for ServiceChecks {
 /// Lists the checks with a status, or all for `any`. An unknown status has none.
 #[derive(Debug)]
 pub(crate) struct ChecksInState {
-    statuses: Vec<Status>,
+    status: Result<Option<Status>, StatusError>,
     selection: Selection,
 }
 
@@ -168,10 +168,11 @@ impl Read for ChecksInState {
     type Row<'a> = HealthCheck<'a>;
 
     fn new(request: &StateRequest<'_>) -> Result<Self, MethodError> {
-        let mut statuses = vec![Status::Passing, Status::Warning, Status::Critical];
-        statuses.retain(|status| ["any", status.as_str()].contains(&&*request.state));
         Ok(Self {
-            statuses,
+            status: match &*request.state {
+                "any" => Ok(None),
+                text => text.parse().map(Some),
+            },
             selection: Selection::new(&request.options, RowKind::Check)?
                 .on_nodes(request.node_meta.as_ref(), &request.source),
         })
@@ -182,11 +183,7 @@ impl Read for ChecksInState {
     }
 
     fn size(&self, _: &State) -> usize {
-        if self.statuses.is_empty() {
-            0
-        } else {
-            usize::MAX
-        }
+        if self.status.is_err() { 0 } else { usize::MAX }
     }
 
     fn rows<'a>(
@@ -194,9 +191,11 @@ impl Read for ChecksInState {
         state: &'a State,
         _: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        let nodes = state.catalog.nodes().take(self.size(state));
-        let checks = nodes.flat_map(|node| node.checks().map(|check| (&**node, &**check)));
-        let checks = checks.filter(|(_, entry)| self.statuses.contains(&entry.check.status));
+        let checks = self
+            .status
+            .iter()
+            .flat_map(|status| state.catalog.checks_in(*status));
+        let checks = checks.map(|(node, entry, _)| (&**node, &**entry));
         select(&self.selection, state, checks)
     }
 }

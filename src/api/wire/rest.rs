@@ -3,10 +3,9 @@
 //! **Invariant**: names are only added. What one release has kept, later ones give back.
 
 use super::{
-    Decode as _, Encode, HealthCheck, HealthCheckDefinition, Locality, Map, NodeService, Proxy,
-    ServiceConnect, Text, record,
+    HealthCheck, HealthCheckDefinition, Locality, Map, NodeService, Proxy, ServiceConnect, Text,
+    decode, encode, record,
 };
-use crate::msgpack::{Reader, Writer};
 use crate::types::Rest;
 
 record! {
@@ -54,7 +53,7 @@ impl<'a> ServiceRest<'a> {
     /// What was kept.
     pub(crate) fn kept(rest: Option<&'a Rest>) -> Self {
         // Nobody else writes these octets; were they damaged, an agent would write its service anew.
-        let read = |rest: &'a Rest| Self::read(&mut Reader::new(rest.octets()));
+        let read = |rest: &'a Rest| decode(rest.octets());
         rest.map(read).and_then(Result::ok).unwrap_or_default()
     }
 
@@ -63,7 +62,7 @@ impl<'a> ServiceRest<'a> {
         if *self == Self::default() {
             return None;
         }
-        written(self)
+        Rest::new(encode(self))
     }
 }
 
@@ -80,7 +79,7 @@ impl<'a> CheckRest<'a> {
 
     /// What was kept.
     pub(crate) fn kept(rest: Option<&'a Rest>) -> Self {
-        let read = |rest: &'a Rest| Self::read(&mut Reader::new(rest.octets()));
+        let read = |rest: &'a Rest| decode(rest.octets());
         rest.map(read).and_then(Result::ok).unwrap_or_default()
     }
 
@@ -89,12 +88,6 @@ impl<'a> CheckRest<'a> {
         if *self == Self::default() {
             return None;
         }
-        written(self)
+        Rest::new(encode(self))
     }
-}
-
-fn written(rest: &impl Encode) -> Option<Rest> {
-    let mut octets = Vec::new();
-    rest.write(&mut Writer::old(&mut octets));
-    Rest::new(octets)
 }

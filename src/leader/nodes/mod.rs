@@ -264,11 +264,7 @@ fn same_node(left: &Operation, right: &Operation) -> bool {
 fn node(operation: &Operation) -> Option<&NodeName> {
     match operation {
         Operation::Register(registration) => Some(&registration.node.name),
-        Operation::Deregister(
-            Deregistration::Node(name)
-            | Deregistration::Service(name, _)
-            | Deregistration::Check(name, _),
-        ) => Some(name),
+        Operation::Deregister(what) => Some(what.node()),
         Operation::Own(..) | Operation::Doubt(..) => None,
     }
 }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 
 use crate::types::{
-    Check, CheckId, Index, Node, NodeId, NodeName, Service, ServiceId, ServiceName,
+    Check, CheckId, Index, Node, NodeId, NodeName, Service, ServiceId, ServiceName, Status,
 };
 
 use super::edit::{is_same_check, is_same_service};
@@ -241,6 +241,22 @@ impl Catalog {
             tags.rotate_left(places);
             number /= digits;
             (name, tags)
+        })
+    }
+
+    /// All checks with this status, or all, in order of node name and check id; each with the
+    /// instance it belongs to.
+    pub fn checks_in(
+        &self,
+        status: Option<Status>,
+    ) -> impl Iterator<Item = (&Arc<NodeEntry>, &Arc<CheckEntry>, Option<&Arc<Instance>>)> {
+        self.nodes().flat_map(move |node| {
+            let wanted = move |entry: &&Arc<CheckEntry>| {
+                status.is_none_or(|status| entry.check.status == status)
+            };
+            node.checks()
+                .filter(wanted)
+                .map(move |entry| (node, entry, node.owner_of(entry)))
         })
     }
 

@@ -1,11 +1,8 @@
 //! What registrations and deregistrations mean.
 
-use std::sync::Arc;
-
 use super::*;
 use crate::store::catalog::Refusal;
 use crate::store::catalog::state::AddressOwner;
-use crate::store::catalog::{Catalog, CheckEntry, Instance, NodeEntry};
 use crate::types::NodeName;
 
 fn ids(catalog: &Store, service: &str) -> Vec<String> {
@@ -342,22 +339,4 @@ fn equal_parts_are_in_memory_once() {
     let tags: Vec<_> = entry.instances().map(|i| &i.service.tags).collect();
     assert!(std::sync::Arc::ptr_eq(tags[0], tags[1]));
     assert!(std::sync::Arc::ptr_eq(&tags[0][1], &tags[2][0]));
-}
-
-impl Catalog {
-    /// All checks with this status, or all, in order of node name and check id; each with the
-    /// instance it belongs to.
-    fn checks_in(
-        &self,
-        status: Option<Status>,
-    ) -> impl Iterator<Item = (&Arc<NodeEntry>, &Arc<CheckEntry>, Option<&Arc<Instance>>)> {
-        self.nodes().flat_map(move |node| {
-            let wanted = move |entry: &&Arc<CheckEntry>| {
-                status.is_none_or(|status| entry.check.status == status)
-            };
-            node.checks()
-                .filter(wanted)
-                .map(move |entry| (node, entry, node.owner_of(entry)))
-        })
-    }
 }
