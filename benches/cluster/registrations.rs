@@ -273,7 +273,8 @@ impl Seen {
 }
 
 fn show(titles: &[&str], seen: &[Vec<Seen>]) -> Result<()> {
-    let ratio = (titles.len() > 1).then_some("herald / Consul");
+    let ratio = titles.get(..2).map(|pair| pair.join(" / "));
+    let ratio = ratio.as_deref();
     let mut table = Table::new(
         ["connections", ""]
             .into_iter()
