@@ -6,8 +6,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// What each module may name besides itself and [`OPEN`]; each only modules above its own line.
-const ALLOWED: [(&str, &[&str]); 28] = [
+const ALLOWED: [(&str, &[&str]); 29] = [
     ("types", &[]),
+    ("document", &[]),
     ("clock", &[]),
     ("clients", &[]),
     ("task", &[]),
@@ -52,8 +53,9 @@ const ALLOWED: [(&str, &[&str]); 28] = [
 ];
 
 /// Vocabulary and helpers that every module may use.
-const OPEN: [&str; 11] = [
+const OPEN: [&str; 12] = [
     "types",
+    "document",
     "clock",
     "clients",
     "task",

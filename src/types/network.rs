@@ -57,6 +57,15 @@ impl fmt::Display for Network {
     }
 }
 
+impl From<ipnet::IpNet> for Network {
+    fn from(network: ipnet::IpNet) -> Self {
+        Self {
+            address: network.network(),
+            prefix: network.prefix_len(),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

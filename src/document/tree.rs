@@ -1,0 +1,101 @@
+//! A document as a tree. Values of files remember where they were written.
+
+use std::fmt;
+use std::sync::Arc;
+
+use serde_json::Number;
+
+/// Deepest nesting of lists and objects that is read.
+pub(crate) const DEPTH_MAX: usize = 32;
+
+/// The origin of a value. Values of request bodies have none, which is the default.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Place(Option<Arc<(Arc<str>, Option<usize>)>>);
+
+impl Place {
+    /// Names a line, from 1, of a file; or a source without lines, as `flag -bind`.
+    pub(crate) fn new(source: impl Into<Arc<str>>, line: Option<usize>) -> Self {
+        Self(Some(Arc::new((source.into(), line))))
+    }
+
+    /// Gives the file or flag.
+    pub(crate) fn source(&self) -> Option<&str> {
+        Some(&self.0.as_ref()?.0)
+    }
+
+    /// Gives the line in the file.
+    pub(crate) fn line(&self) -> Option<usize> {
+        self.0.as_ref()?.1
+    }
+}
+
+impl fmt::Display for Place {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(self.source().unwrap_or_default())?;
+        self.line()
+            .map_or(Ok(()), |line| write!(formatter, ":{line}"))
+    }
+}
+
+/// A value and its place.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Node {
+    pub(crate) place: Place,
+    pub(crate) value: Value,
+}
+
+/// A value of JSON or HCL. An object keeps all its keys, in the order given.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) enum Value {
+    #[default]
+    Null,
+    Boolean(bool),
+    Number(Number),
+    Text(String),
+    List(Vec<Node>),
+    Object(Vec<Entry>),
+}
+
+/// One member of an object.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Entry {
+    pub(crate) key: String,
+    pub(crate) place: Place,
+    pub(crate) node: Node,
+    /// The earlier place of the same key in a file, whose value no longer counts.
+    pub(crate) replaces: Option<Place>,
+}
+
+impl Node {
+    /// Gives the members of an object; other values have none.
+    pub(crate) fn entries(&self) -> &[Entry] {
+        match &self.value {
+            Value::Object(entries) => entries,
+            _ => &[],
+        }
+    }
+
+    /// Finds the value of a key such as `ports.dns`, in any case; `null` counts as missing.
+    pub(crate) fn find(&self, key: &str) -> Option<&Self> {
+        key.split('.').try_fold(self, |node, key| {
+            let mut entries = node.entries().iter();
+            let entry = entries.find(|entry| entry.key.eq_ignore_ascii_case(key))?;
+            (entry.node.value != Value::Null).then_some(&entry.node)
+        })
+    }
+
+    /// Gives the value without its places.
+    pub(crate) fn to_json(&self) -> serde_json::Value {
+        match &self.value {
+            Value::Null => serde_json::Value::Null,
+            Value::Boolean(value) => (*value).into(),
+            Value::Number(number) => serde_json::Value::Number(number.clone()),
+            Value::Text(text) => text.as_str().into(),
+            Value::List(items) => items.iter().map(Self::to_json).collect(),
+            Value::Object(entries) => entries
+                .iter()
+                .map(|entry| (entry.key.clone(), entry.node.to_json()))
+                .collect(),
+        }
+    }
+}
