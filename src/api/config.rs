@@ -5,19 +5,25 @@ use std::time::Duration;
 
 use rand::RngExt;
 
+use crate::document::keys;
 use crate::types::{Datacenter, RequestContext};
 
-/// The place of this agent, and the bounds of long polls.
-#[derive(Clone, Debug)]
-pub struct Config {
-    /// The local datacenter.
-    pub datacenter: Datacenter,
-    /// This server's address for peers (port 8300).
-    pub address: SocketAddr,
-    /// Wait of a long poll that names none, or zero. Default 300 s (`default_query_time`).
-    pub wait_default: Duration,
-    /// Longest wait of a long poll. Default 600 s (`max_query_time`).
-    pub wait_max: Duration,
+keys! {
+    /// The place of this agent, and the bounds of long polls.
+    #[derive(Clone, Debug)]
+    pub struct Config {
+        /// The local datacenter.
+        datacenter: Datacenter = datacenter,
+        /// This server's address for peers (port 8300).
+        address: SocketAddr = address,
+        /// Wait of a long poll that names none, or zero.
+        wait_default: Duration = Duration::from_secs(300)
+            => key("default_query_time").shown_as("DefaultQueryTime", time),
+        /// Longest wait of a long poll.
+        wait_max: Duration = Duration::from_secs(600)
+            => key("max_query_time").shown_as("MaxQueryTime", time),
+    }
+    pub fn new(datacenter: Datacenter, address: SocketAddr);
 }
 
 impl Config {

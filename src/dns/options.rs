@@ -3,121 +3,117 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::document::Field;
+use crate::document::domain;
+use crate::document::keys;
 use crate::types::{Datacenter, Network, NodeName};
 
 use super::name::DomainError;
 
-/// Timers of the SOA record, in whole seconds (`dns_config.soa`, RFC 1035 §3.3.13).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Soa {
-    /// Time between a secondary's refreshes. Default 3,600 s.
-    pub refresh: Duration,
-    /// Time after which a failed refresh is retried. Default 600 s.
-    pub retry: Duration,
-    /// Time after which a secondary stops answering. Default 86,400 s.
-    pub expire: Duration,
-    /// TTL of negative answers (RFC 2308 §4), and of the SOA record itself. Default 0.
-    pub min_ttl: Duration,
-}
-
-impl Default for Soa {
-    fn default() -> Self {
-        Self {
-            refresh: Duration::from_secs(3_600),
-            retry: Duration::from_secs(600),
-            expire: Duration::from_secs(86_400),
-            min_ttl: Duration::ZERO,
-        }
+keys! {
+    /// Timers of the SOA record, in whole seconds (`dns_config.soa`, RFC 1035 §3.3.13).
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct Soa {
+        /// Time between a secondary's refreshes.
+        refresh: Duration = Duration::from_secs(3_600)
+            => key_with("dns_config.soa.refresh", seconds).reloads(),
+        /// Time after which a failed refresh is retried.
+        retry: Duration = Duration::from_secs(600)
+            => key_with("dns_config.soa.retry", seconds).reloads(),
+        /// Time after which a secondary stops answering.
+        expire: Duration = Duration::from_secs(86_400)
+            => key_with("dns_config.soa.expire", seconds).reloads(),
+        /// TTL of negative answers (RFC 2308 §4), and of the SOA record itself.
+        min_ttl: Duration => key_with("dns_config.soa.min_ttl", seconds).reloads(),
     }
 }
 
-/// The choices as configured, unchecked. Times count in whole seconds; fractions are cut off.
-#[derive(Clone, Debug)]
-#[expect(
-    clippy::struct_excessive_bools,
-    reason = "each is a configuration key of its own"
-)]
-pub struct Options {
-    /// `domain`: the zone. Default `consul.`
-    pub domain: String,
-    /// `alt_domain`: a second zone with the same content.
-    pub alt_domain: Option<String>,
-    /// `datacenter`: the local one.
-    pub datacenter: Datacenter,
-    /// Other datacenters that are known but cannot be reached: their names get SERVFAIL.
-    pub unreachable_datacenters: Vec<Datacenter>,
-    /// `node_name`: this agent's node, which `ns.<zone>` falls back to.
-    pub node_name: NodeName,
-    /// `dns_config.node_ttl`. Default 0.
-    pub node_ttl: Duration,
-    /// `dns_config.service_ttl`: by service name; a key that ends in `*` is a prefix, the longest
-    /// wins, and a whole name wins over any prefix.
-    pub service_ttl: BTreeMap<String, Duration>,
-    /// `dns_config.only_passing`: instances with a warning are left out. Default false.
-    pub only_passing: bool,
-    /// `dns_config.enable_truncate`: TC is set where answers were left out. Default false.
-    pub enable_truncate: bool,
-    /// `dns_config.udp_answer_limit`: most answers to a client without EDNS; above 8 counts as 8.
-    /// Default 3.
-    pub udp_answer_limit: usize,
-    /// `dns_config.a_record_limit`: most addresses in one answer over any transport; 0, the
-    /// default, means no limit.
-    pub a_record_limit: usize,
-    /// `dns_config.disable_compression`. Default false.
-    pub disable_compression: bool,
-    /// `dns_config.enable_additional_node_meta_txt`. Default true.
-    pub enable_additional_node_meta_txt: bool,
-    /// `dns_config.soa`.
-    pub soa: Soa,
-    /// `dns_config.allow_stale`. Default true.
-    pub allow_stale: bool,
-    /// `dns_config.max_stale`: above this the leader is asked first. Default 87,600 h.
-    pub max_stale: Duration,
-    /// `dns_config.udp_response_max`: largest datagram sent whatever the client accepts, 512 to
-    /// 65,000 octets. Default 65,000 for this machine and [`Options::own_networks`], 1,232 for
-    /// others: a source may be forged, and its owner is to get no flood.
-    pub udp_response_max: Option<u16>,
-    /// The networks of this machine's interfaces. Default: none.
-    pub own_networks: Vec<Network>,
-    /// `dns_config.reverse_zones`: apexes below `in-addr.arpa.` or `ip6.arpa.` that own the SOA of
-    /// the names below them.
-    pub reverse_zones: Vec<String>,
-    /// EDNS size that herald advertises, 512 to 65,535 octets: only what it receives. Default 1232.
-    pub edns_size: u16,
-    /// Zones that the slow path serves: static zones, and `.` where there are recursors. A longer
-    /// zone wins over a shorter one, also over `domain`.
-    pub slow_zones: Vec<String>,
-    /// Whether recursors are configured: RA is set, and unknown reverse names are forwarded.
-    pub recursion_available: bool,
+keys! {
+    /// The choices as configured, unchecked. Times count in whole seconds; fractions are cut off.
+    #[derive(Clone, Debug)]
+    pub struct Options {
+        /// The zone.
+        domain: String = "consul.".to_owned()
+            => key_with("domain", |it| domain(it.filled()?)).shown("DNSDomain"),
+        /// A second zone with the same content.
+        alt_domain: Option<String>
+            => key_with("alt_domain", |it| Some(domain(it.filled()?))).shown("DNSAltDomain"),
+        /// The local datacenter.
+        datacenter: Datacenter = datacenter,
+        /// Other datacenters that are known but cannot be reached: their names get SERVFAIL.
+        unreachable_datacenters: Vec<Datacenter>,
+        /// This agent's node, which `ns.<zone>` falls back to.
+        node_name: NodeName = node_name,
+        /// TTL of the records of nodes.
+        node_ttl: Duration
+            => key_with("dns_config.node_ttl", ttl).reloads().shown_as("DNSNodeTTL", time),
+        /// By service name; a key that ends in `*` is a prefix, the longest wins, and a whole name
+        /// wins over any prefix.
+        service_ttl: BTreeMap<String, Duration>
+            => key_with("dns_config.service_ttl", |it| it.map(ttl).map(BTreeMap::from_iter))
+                .reloads(),
+        /// Instances with a warning are left out.
+        only_passing: bool => key("dns_config.only_passing").reloads().shown("DNSOnlyPassing"),
+        /// TC is set where answers were left out.
+        enable_truncate: bool
+            => key("dns_config.enable_truncate").reloads().shown("DNSEnableTruncate"),
+        /// Most answers to a client without EDNS; above 8 counts as 8.
+        udp_answer_limit: usize = 3
+            => integer("dns_config.udp_answer_limit", 1..=65_535)
+                .reloads().shown("DNSUDPAnswerLimit"),
+        /// Most addresses in one answer over any transport; 0, the default, means no limit.
+        a_record_limit: usize
+            => integer("dns_config.a_record_limit", 0..=65_535).reloads().shown("DNSARecordLimit"),
+        /// Whether answers spell out each name.
+        disable_compression: bool
+            => key("dns_config.disable_compression").reloads().shown("DNSDisableCompression"),
+        /// Whether the metadata of nodes stands in the additional section.
+        enable_additional_node_meta_txt: bool = true
+            => key("dns_config.enable_additional_node_meta_txt").reloads().shown("DNSNodeMetaTXT"),
+        /// Timers of the SOA record.
+        soa: Soa => part(),
+        /// Whether answers come from memory without asking the leader.
+        allow_stale: bool = true => key("dns_config.allow_stale").reloads().shown("DNSAllowStale"),
+        /// Above this the leader is asked first.
+        max_stale: Duration = Duration::from_secs(87_600 * 3_600)
+            => key("dns_config.max_stale").reloads(),
+        /// Largest datagram sent whatever the client accepts, 512 to 65,000 octets. Default 65,000
+        /// for this machine and [`Options::own_networks`], 1,232 for others: a source may be
+        /// forged, and its owner is to get no flood.
+        udp_response_max: Option<u16>
+            => key_with("dns_config.udp_response_max", |it| Some(it.integer(512..=65_000)))
+                .reloads(),
+        /// The networks of this machine's interfaces.
+        own_networks: Vec<Network> => derived().reloads(),
+        /// Apexes below `in-addr.arpa.` or `ip6.arpa.` that own the SOA of the names below them.
+        reverse_zones: Vec<String>
+            => key_with("dns_config.reverse_zones", |all| all.list(domain)).reloads(),
+        /// EDNS size that herald advertises, 512 to 65,535 octets: only what it receives.
+        edns_size: u16 = 1232,
+        /// Zones that the slow path serves: static zones, and `.` where there are recursors. A
+        /// longer zone wins over a shorter one, also over `domain`.
+        slow_zones: Vec<String>,
+        /// Whether recursors are configured: RA is set, and unknown reverse names are forwarded.
+        recursion_available: bool,
+    }
+    pub fn new(datacenter: Datacenter, node_name: NodeName);
 }
 
-impl Options {
-    /// The defaults for a node.
-    pub fn new(datacenter: Datacenter, node_name: NodeName) -> Self {
-        Self {
-            domain: "consul.".to_owned(),
-            alt_domain: None,
-            datacenter,
-            unreachable_datacenters: Vec::new(),
-            node_name,
-            node_ttl: Duration::ZERO,
-            service_ttl: BTreeMap::new(),
-            only_passing: false,
-            enable_truncate: false,
-            udp_answer_limit: 3,
-            a_record_limit: 0,
-            disable_compression: false,
-            enable_additional_node_meta_txt: true,
-            soa: Soa::default(),
-            allow_stale: true,
-            max_stale: Duration::from_secs(87_600 * 3_600),
-            udp_response_max: None,
-            own_networks: Vec::new(),
-            reverse_zones: Vec::new(),
-            edns_size: 1232,
-            slow_zones: Vec::new(),
-            recursion_available: false,
-        }
+/// Longest time to live, in seconds (RFC 2181 §8).
+const TTL_SECONDS_MAX: u32 = 2_147_483_647;
+
+fn seconds(field: &mut Field<'_>) -> Option<Duration> {
+    let seconds = field.integer(0..=TTL_SECONDS_MAX.into());
+    seconds.map(Duration::from_secs)
+}
+
+fn ttl(field: &mut Field<'_>) -> Option<Duration> {
+    let ttl: Duration = field.get()?;
+    match ttl.as_secs() {
+        seconds if seconds <= TTL_SECONDS_MAX.into() => Some(ttl),
+        seconds => field.refuse(format!(
+            "time to live of {seconds} s, at most {TTL_SECONDS_MAX} s are allowed"
+        )),
     }
 }
 

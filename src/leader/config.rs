@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::document::Field;
+use crate::document::keys;
 use crate::raft::{Peer, ServerId};
 use crate::types::{Datacenter, Node};
 
@@ -37,25 +39,29 @@ pub struct OwnServer {
     pub autopilot: Autopilot,
 }
 
-/// Who gets a vote in the cluster that a server leads, and who loses it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Autopilot {
-    /// How long a new server must have kept up before it votes (`server_stabilization_time`).
-    /// Default 10 s.
-    pub stabilization: Duration,
-    /// Whether dead servers lose their votes where that lowers the majority needed
-    /// (`cleanup_dead_servers`). Default yes.
-    pub removes_dead: bool,
-    /// Voters that are left by that at least (`min_quorum`), an odd number. Default 3.
-    pub voters_min: usize,
+keys! {
+    /// Who gets a vote in the cluster that a server leads, and who loses it.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct Autopilot {
+        /// How long a new server must have kept up before it votes.
+        stabilization: Duration = Duration::from_secs(10)
+            => key("autopilot.server_stabilization_time")
+                .shown_as("AutopilotServerStabilizationTime", time),
+        /// Whether dead servers lose their votes where that lowers the majority needed.
+        removes_dead: bool = true
+            => key("autopilot.cleanup_dead_servers").shown("AutopilotCleanupDeadServers"),
+        /// Voters that are left by that at least, an odd number.
+        voters_min: usize = 3
+            => key_with("autopilot.min_quorum", quorum).shown("AutopilotMinQuorum"),
+    }
 }
 
-impl Default for Autopilot {
-    fn default() -> Self {
-        Self {
-            stabilization: Duration::from_secs(10),
-            removes_dead: true,
-            voters_min: 3,
-        }
+fn quorum(field: &mut Field<'_>) -> Option<usize> {
+    match field.integer::<usize>(0..=63)? {
+        0 | 1 => None,
+        even if even.is_multiple_of(2) => field.refuse(format!(
+            "{even} is even: an even number of servers survives no more failures than one less"
+        )),
+        odd => Some(odd),
     }
 }

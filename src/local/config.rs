@@ -4,62 +4,53 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::{NodeCount, StartError};
+use crate::document::keys;
 use crate::types::{Network, Node};
 
-/// What the agent registers and how much it may.
-#[derive(Clone, Debug)]
-pub struct Config {
-    /// This node's own entry; see [`node_entry`](super::node_entry).
-    pub node: Node,
-    /// Whether this agent is a server, which keeps the service `consul` by itself.
-    pub server: bool,
+keys! {
+    /// What the agent registers and how much it may.
+    #[derive(Clone, Debug)]
+    pub struct Config {
+        /// This node's own entry; see [`node_entry`](super::node_entry).
+        node: Node = node,
+        /// Whether this agent is a server, which keeps the service `consul` by itself.
+        server: bool = server,
+        /// Bounds of registrations and checks.
+        limits: Limits => part(),
+        /// When the catalog is told.
+        sync: SyncConfig,
+        /// Where registrations and states of checks are kept; `None` keeps them in memory only.
+        data_dir: Option<PathBuf> = data_dir,
+    }
+    pub fn new(node: Node, server: bool, data_dir: Option<PathBuf>);
+}
+
+keys! {
     /// Bounds of registrations and checks.
-    pub limits: Limits,
-    /// When the catalog is told.
-    pub sync: SyncConfig,
-    /// Where registrations and states of checks are kept; `None` keeps them in memory only.
-    pub data_dir: Option<PathBuf>,
-}
-
-/// Bounds of registrations and checks.
-#[derive(Clone, Debug)]
-pub struct Limits {
-    /// Most services. Default 65,536.
-    pub services_max: usize,
-    /// Most checks. Default 262,144.
-    pub checks_max: usize,
-    /// Most octets of a check's output. Default 4,096 (`check_output_max_size`).
-    pub output_octets_max: usize,
-    /// Networks that checks reach though they are link-local or have metadata services of clouds.
-    /// Default none (`check_allowed_networks`).
-    pub check_allowed_networks: Vec<Network>,
-    /// How long the catalog may not know a new output of a check whose status has not changed.
-    /// Default 300 s (`check_update_interval`); zero tells it at once.
-    pub check_update_interval: Duration,
-    /// Whether checks may start programs. Default false (`enable_script_checks`).
-    pub enable_script_checks: bool,
-    /// Whether checks from this agent's own files may start programs, where others may not. Default
-    /// false (`enable_local_script_checks`).
-    pub enable_local_script_checks: bool,
-    /// Most runs of checks in flight. Default 512.
-    pub runs_max: usize,
-    /// Most of those that start programs. Default 64.
-    pub programs_max: usize,
-}
-
-impl Default for Limits {
-    fn default() -> Self {
-        Self {
-            services_max: 65_536,
-            checks_max: 262_144,
-            output_octets_max: 4_096,
-            check_allowed_networks: Vec::new(),
-            check_update_interval: Duration::from_secs(300),
-            enable_script_checks: false,
-            enable_local_script_checks: false,
-            runs_max: 512,
-            programs_max: 64,
-        }
+    #[derive(Clone, Debug)]
+    pub struct Limits {
+        /// Most services.
+        services_max: usize = 65_536,
+        /// Most checks.
+        checks_max: usize = 262_144,
+        /// Most octets of a check's output.
+        output_octets_max: usize = 4_096
+            => integer("check_output_max_size", 1..=1_048_576)
+                .reloads().shown("CheckOutputMaxSize"),
+        /// Networks that checks reach though they are link-local or have metadata services of
+        /// clouds.
+        check_allowed_networks: Vec<Network> => key("check_allowed_networks").reloads(),
+        /// Longest delay until the catalog learns a new output of a check whose status is the same.
+        check_update_interval: Duration = Duration::from_secs(300)
+            => key("check_update_interval").reloads().shown_as("CheckUpdateInterval", time),
+        /// Whether checks may start programs.
+        enable_script_checks: bool => key("enable_script_checks").reloads(),
+        /// Whether checks from this agent's own files may start programs, where others may not.
+        enable_local_script_checks: bool => key("enable_local_script_checks").reloads(),
+        /// Most runs of checks in flight.
+        runs_max: usize = 512,
+        /// Most of those that start programs.
+        programs_max: usize = 64,
     }
 }
 

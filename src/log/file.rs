@@ -11,22 +11,31 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use crate::clock;
+use crate::document::keys;
 
 /// Shortest time between two complaints.
 const COMPLAINT_PAUSE: Duration = Duration::from_secs(60);
 
-/// Where the log is written to, and when a new file begins.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FileConfig {
-    /// Path to which the time is added, before its extension; a directory stands for `herald.log` in
-    /// it (`log_file`).
-    pub path: PathBuf,
-    /// Octets after which a new file begins (`log_rotate_bytes`). Default: no bound.
-    pub octets_max: Option<u64>,
-    /// Age at which a new file begins (`log_rotate_duration`). Default 24 h.
-    pub age_max: Duration,
-    /// Older files that are kept (`log_rotate_max_files`). Default: all.
-    pub older_max: Option<usize>,
+keys! {
+    /// Where the log is written to, and when a new file begins.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct FileConfig {
+        /// Path to which the time is added, before its extension; a directory stands for
+        /// `herald.log` in it.
+        path: PathBuf => key("log_file"),
+        /// Octets after which a new file begins. Default: no bound.
+        octets_max: Option<u64>
+            => key_with("log_rotate_bytes", |it| Some(it.integer(0..=i64::MAX).filter(|n| *n > 0))),
+        /// Age at which a new file begins.
+        age_max: Duration = Duration::from_secs(24 * 3_600)
+            => key_with("log_rotate_duration", |it| it.get().filter(|age| *age > Duration::ZERO)),
+        /// Older files that are kept; `None` keeps all. The key says 0 for all and -1 for none.
+        older_max: Option<usize>
+            => key_with("log_rotate_max_files", |it| match it.integer::<i64>(-1..=1_000_000)? {
+                0 => None,
+                count => Some(count.max(0).try_into().ok()),
+            }),
+    }
 }
 
 /// A file of the log cannot be written.

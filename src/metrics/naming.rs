@@ -1,30 +1,31 @@
 //! How figures are named, and which are shown (`telemetry.metrics_prefix`, `.prefix_filter`,
 //! `.filter_default`).
 
+use crate::document::keys;
+
 use std::str::FromStr;
 
 /// Longest prefix and longest rule, in octets.
 const OCTETS_MAX: usize = 128;
 
-/// Names of figures.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Naming {
-    /// What the names of herald's own figures begin with, before a `_`. Default `herald`.
-    pub prefix: String,
-    /// Which figures are shown; of several rules that fit, the longest decides, of equal ones the
-    /// one that hides.
-    pub rules: Vec<Rule>,
-    /// Whether figures that no rule fits are shown. Default yes.
-    pub otherwise: bool,
-}
-
-impl Default for Naming {
-    fn default() -> Self {
-        Self {
-            prefix: "herald".to_owned(),
-            rules: Vec::new(),
-            otherwise: true,
-        }
+keys! {
+    /// Names of figures.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Naming {
+        /// What the names of herald's own figures begin with, before a `_`.
+        prefix: String = "herald".to_owned()
+            => key_with("telemetry.metrics_prefix", |prefix| {
+                prefix.parse("a prefix as a string", Naming::validate_prefix)
+            })
+                .shown("Telemetry.MetricsPrefix"),
+        /// Which figures are shown; of several rules that fit, the longest decides, of equal ones
+        /// the one that hides.
+        rules: Vec<Rule>
+            => key_with("telemetry.prefix_filter", |rules| {
+                rules.list(|rule| rule.parse("a rule such as \"-herald.http\"", str::parse))
+            }),
+        /// Whether figures that no rule fits are shown.
+        otherwise: bool = true => key("telemetry.filter_default").shown("Telemetry.FilterDefault"),
     }
 }
 

@@ -31,6 +31,8 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
+use crate::document::Field;
+use crate::document::keys;
 use crate::metrics::Metrics;
 use crate::rpc::ConnectionHandler;
 use crate::store::{Command, Outcome, Writer};
@@ -46,47 +48,47 @@ pub use recover::{RecoverError, StoppedServer};
 pub use status::{Role, Server, Status};
 pub use types::{ClusterRelation, Contact, Identity, Peer, ServerId};
 
-/// When the log is made shorter. A snapshot is also made after 64 MiB of commands.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Compaction {
-    /// `raft_snapshot_threshold`: entries since the last snapshot that ask for the next one, 1 to
-    /// 16,777,216. Default 65,536.
-    pub entries: u64,
-    /// `raft_trailing_logs`: entries that stay in the log behind a snapshot, for servers that were
-    /// away for a short time, 1 to 16,777,216, and at most 64 MiB of commands. Whoever was away for
-    /// longer gets the snapshot. Default 10,240.
-    pub kept: u64,
-}
-
-impl Default for Compaction {
-    fn default() -> Self {
-        Self {
-            entries: 65_536,
-            kept: 10_240,
-        }
+keys! {
+    /// When the log is made shorter. A snapshot is also made after 64 MiB of commands.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct Compaction {
+        /// Entries since the last snapshot that call for the next one.
+        entries: u64 = 65_536 => key_with("raft_snapshot_threshold", entry_count),
+        /// Entries that stay in the log behind a snapshot, up to 64 MiB of commands. A follower
+        /// that lags by more gets the snapshot.
+        kept: u64 = 10_240 => key_with("raft_trailing_logs", entry_count),
     }
 }
 
-/// How a server takes part.
-#[derive(Clone, Debug)]
-pub struct Config {
-    /// Who this server is.
-    pub id: ServerId,
-    /// Its name and where it takes connections, as others are told at the bootstrap.
-    pub peer: Peer,
-    /// Directory of the log and of snapshots; `None` keeps both in memory (`-dev`).
-    pub directory: Option<PathBuf>,
-    /// `performance.raft_multiplier`, 1 to 10. Default 5. 1 to 5: heartbeat 100 ms, election 400 to
-    /// 800 ms; 6 to 10: m/5 of that.
-    pub multiplier: u8,
-    /// When snapshots are made, and how much of the log stays behind them.
-    pub compaction: Compaction,
-    /// How long a write or a read that needs a leader waits for one. Default 7 s.
-    pub hold: Duration,
-    /// Bounds of the queue of commands.
-    pub bounds: Bounds,
-    /// How other servers are called; `None` without TLS.
-    pub tls: Option<Tls>,
+/// Reads a number of entries. As in Consul, 0 stands for the default.
+fn entry_count(field: &mut Field<'_>) -> Option<u64> {
+    field.integer(0..=16_777_216).filter(|count| *count > 0)
+}
+
+keys! {
+    /// How a server takes part.
+    #[derive(Clone, Debug)]
+    pub struct Config {
+        /// Who this server is.
+        id: ServerId = id,
+        /// Its name and where it takes connections, as others are told at the bootstrap.
+        peer: Peer = peer,
+        /// Directory of the log and of snapshots; `None` keeps both in memory (`-dev`).
+        directory: Option<PathBuf> = directory,
+        /// Scales the timers. 1 to 5: heartbeat 100 ms, election 400 to 800 ms; 6 to 10: m/5 of
+        /// that.
+        multiplier: u8 = 5 => integer("performance.raft_multiplier", 1..=10),
+        /// When snapshots are made, and how much of the log stays behind them.
+        compaction: Compaction => part(),
+        /// How long a write or a read that needs a leader waits for one.
+        hold: Duration = Duration::from_secs(7)
+            => key("performance.rpc_hold_timeout").shown_as("RPCHoldTimeout", time),
+        /// Bounds of the queue of commands.
+        bounds: Bounds,
+        /// How other servers are called; `None` without TLS.
+        tls: Option<Tls>,
+    }
+    pub fn new(id: ServerId, peer: Peer, directory: Option<PathBuf>);
 }
 
 impl Config {

@@ -7,6 +7,7 @@ mod client;
 mod cluster;
 mod credentials;
 mod error;
+mod spellings;
 mod trust;
 
 pub use self::client::{TlsClient, TlsSettings};
@@ -14,4 +15,5 @@ pub use self::cluster::{Tls, TlsConfig};
 pub use self::credentials::CredentialsError;
 pub use self::error::TlsError;
 pub(crate) use self::error::in_plain_words;
+pub(crate) use self::spellings::spelling;
 pub(crate) use self::trust::{Trust, system_authorities};

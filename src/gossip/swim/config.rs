@@ -1,57 +1,63 @@
 //! The timing of a pool.
 
+use crate::document::keys;
+
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
-/// Timing and limits of a pool.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Config {
-    /// Time for all I/O of a stream. LAN 10 s, WAN 30 s.
-    pub stream_deadline: Duration,
-    /// Nodes that are asked to ping another. 3.
-    pub indirect_checks: usize,
-    /// Times a broadcast is sent, for each digit of the number of nodes (`retransmit_mult`). 4.
-    pub retransmit_multiplier: u32,
-    /// Probe intervals until a suspect is dead, for each digit of the number of nodes
-    /// (`suspicion_mult`). LAN 4, WAN 6.
-    pub suspicion_multiplier: u32,
-    /// How many times longer than that it takes where nobody confirms. 6.
-    pub suspicion_max_multiplier: u32,
-    /// Time between two push/pulls; zero for none. LAN 30 s, WAN 60 s.
-    pub push_pull_interval: Duration,
-    /// Time between two probes (`probe_interval`). LAN 1 s, WAN 5 s.
-    pub probe_interval: Duration,
-    /// Time after which others are asked to probe (`probe_timeout`). LAN 500 ms, WAN 3 s.
-    pub probe_timeout: Duration,
-    /// Time between two rounds of gossip (`gossip_interval`). LAN 200 ms, WAN 500 ms.
-    pub gossip_interval: Duration,
-    /// Nodes that each round goes to (`gossip_nodes`). 3.
-    pub gossip_nodes: usize,
-    /// Time for which a dead node is still told of things. LAN 30 s, WAN 60 s.
-    pub gossip_to_the_dead: Duration,
-    /// Octets of a packet before label and encryption, less their overhead. 1,400.
-    pub packet_octets_max: usize,
-    /// Nodes that are known at most, dead ones too. 65,536.
-    pub nodes_max: usize,
+keys! {
+    /// Timing and limits of a pool.
+    #[derive(Clone, Debug, PartialEq)]
+    pub struct Config {
+        /// Time for all I/O of a stream. LAN 10 s, WAN 30 s.
+        stream_deadline: Duration = Duration::from_secs(10),
+        /// Nodes that are asked to ping another.
+        indirect_checks: usize = 3,
+        /// Times a broadcast is sent, for each digit of the number of nodes.
+        retransmit_multiplier: u32 = 4
+            => integer("gossip_lan.retransmit_mult|gossip_wan.retransmit_mult", 1..=100)
+                .shown("Gossip*RetransmitMult"),
+        /// Probe intervals until a suspect is dead, for each digit of the number of nodes. LAN 4,
+        /// WAN 6.
+        suspicion_multiplier: u32 = 4
+            => integer("gossip_lan.suspicion_mult|gossip_wan.suspicion_mult", 1..=100)
+                .shown("Gossip*SuspicionMult"),
+        /// How many times longer than that it takes where nobody confirms.
+        suspicion_max_multiplier: u32 = 6,
+        /// Time between two push/pulls; zero for none. LAN 30 s, WAN 60 s.
+        push_pull_interval: Duration = Duration::from_secs(30),
+        /// Time between two probes. LAN 1 s, WAN 5 s.
+        probe_interval: Duration = Duration::from_secs(1)
+            => span("gossip_lan.probe_interval|gossip_wan.probe_interval", INTERVALS)
+                .shown_as("Gossip*ProbeInterval", time),
+        /// Time after which others are asked to probe. LAN 500 ms, WAN 3 s.
+        probe_timeout: Duration = Duration::from_millis(500)
+            => span("gossip_lan.probe_timeout|gossip_wan.probe_timeout", INTERVALS)
+                .shown_as("Gossip*ProbeTimeout", time),
+        /// Time between two rounds of gossip. LAN 200 ms, WAN 500 ms.
+        gossip_interval: Duration = Duration::from_millis(200)
+            => span("gossip_lan.gossip_interval|gossip_wan.gossip_interval", INTERVALS)
+                .shown_as("Gossip*GossipInterval", time),
+        /// Nodes that each round goes to.
+        gossip_nodes: usize = 3
+            => integer("gossip_lan.gossip_nodes|gossip_wan.gossip_nodes", 1..=1_000)
+                .shown("Gossip*GossipNodes"),
+        /// Time for which a dead node is still told of things. LAN 30 s, WAN 60 s.
+        gossip_to_the_dead: Duration = Duration::from_secs(30),
+        /// Octets of a packet before label and encryption, less their overhead.
+        packet_octets_max: usize = 1_400,
+        /// Nodes that are known at most, dead ones too.
+        nodes_max: usize = 65_536,
+    }
 }
 
+/// Shortest and longest time between two rounds of a pool.
+const INTERVALS: RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_secs(3_600);
+
 impl Config {
-    /// For one datacenter.
+    /// Gives the timing for one datacenter, which is the default.
     pub fn lan() -> Self {
-        Self {
-            stream_deadline: Duration::from_secs(10),
-            indirect_checks: 3,
-            retransmit_multiplier: 4,
-            suspicion_multiplier: 4,
-            suspicion_max_multiplier: 6,
-            push_pull_interval: Duration::from_secs(30),
-            probe_interval: Duration::from_secs(1),
-            probe_timeout: Duration::from_millis(500),
-            gossip_interval: Duration::from_millis(200),
-            gossip_nodes: 3,
-            gossip_to_the_dead: Duration::from_secs(30),
-            packet_octets_max: 1_400,
-            nodes_max: 65_536,
-        }
+        Self::default()
     }
 
     /// Between datacenters.

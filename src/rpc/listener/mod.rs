@@ -23,6 +23,7 @@ use super::shares::Shares;
 use super::{BoxFuture, Service, serve, yamux};
 use crate::clients::{Clients, Full, Place};
 use crate::clock;
+use crate::document::keys;
 use crate::log::OncePerMinute;
 use crate::metrics::Metrics;
 use crate::task::Tasks;
@@ -52,26 +53,37 @@ const PING_INTERVAL: Duration = Duration::from_secs(35);
 /// Ends of connections that whoever follows them may be behind.
 const ENDED_MAX: usize = 1_024;
 
-/// Where it listens, and its bounds.
-#[derive(Clone, Debug)]
-pub struct Config {
-    /// Address to listen on (`bind_addr` and `ports.server`); port 0 takes a free one.
-    pub bind: SocketAddr,
-    /// Connections in all.
-    pub connections_max: usize,
-    /// Connections of one address (`limits.rpc_max_conns_per_client`). Default 1,000.
-    pub connections_of_client_max: usize,
-    /// Longest wait for the first octet, and for TLS (`limits.rpc_handshake_timeout`). Default 5 s.
-    pub handshake_timeout: Duration,
-    /// Streams of one mux.
-    pub streams_max: usize,
-    /// Longest request, in octets.
-    pub request_octets_max: usize,
-    /// TLS; `None` if no certificate is configured.
-    pub tls: Option<Tls>,
-    /// Whether connections without TLS are refused (`verify_incoming`, `verify_incoming_rpc`).
-    pub tls_only: bool,
+keys! {
+    /// Where it listens, and its bounds.
+    #[derive(Clone, Debug)]
+    pub struct Config {
+        /// Address to listen on (`bind_addr` and `ports.server`); port 0 takes a free one.
+        bind: SocketAddr = bind,
+        /// Connections in all.
+        connections_max: usize = CONNECTIONS_MAX,
+        /// Connections of one address. Many agents may stand behind one, as containers of a host
+        /// do; Consul's bound of 100 keeps the others out for good.
+        connections_of_client_max: usize = 1_000
+            => connections("limits.rpc_max_conns_per_client", CONNECTIONS_MAX)
+                .reloads().shown("RPCMaxConnsPerClient"),
+        /// Longest wait for the first octet, and for TLS.
+        handshake_timeout: Duration = Duration::from_secs(5)
+            => span("limits.rpc_handshake_timeout", Duration::from_millis(1)..=Duration::MAX)
+                .shown_as("RPCHandshakeTimeout", time),
+        /// Streams of one mux. Each long poll of an agent takes one.
+        streams_max: usize = 4_096,
+        /// Longest request, in octets.
+        request_octets_max: usize = 4 * 1_024 * 1_024,
+        /// TLS; `None` if no certificate is configured.
+        tls: Option<Tls>,
+        /// Whether connections without TLS are refused (`verify_incoming`, `verify_incoming_rpc`).
+        tls_only: bool,
+    }
+    pub fn new(bind: SocketAddr);
 }
+
+/// Connections in all: one for each agent of a large datacenter.
+const CONNECTIONS_MAX: usize = 16_384;
 
 /// Why it does not listen. Nothing is left running.
 #[derive(Debug, thiserror::Error)]

@@ -20,27 +20,32 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
 use super::credentials::{self, CredentialsError, Identity};
 use super::error::{TlsError, in_plain_words};
+use super::spellings::{path, setting, verify_incoming};
 use super::trust::Trust;
+use crate::document::keys;
 
-/// What an operator configures.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct TlsConfig {
-    /// PEM file of the certificate and its chain (`cert_file`). Default: none, and no TLS for those
-    /// who connect.
-    pub cert_file: Option<PathBuf>,
-    /// PEM file of its key (`key_file`).
-    pub key_file: Option<PathBuf>,
-    /// PEM file of the authorities that peers' certificates must come from (`ca_file`).
-    pub ca_file: Option<PathBuf>,
-    /// Directory of such files (`ca_path`); not read where there is a `ca_file`.
-    pub ca_path: Option<PathBuf>,
-    /// Whether clients must show a certificate (`verify_incoming`, `verify_incoming_rpc`).
-    pub verify_incoming: bool,
-    /// Whether connections to servers use TLS and check their certificate (`verify_outgoing`).
-    pub verify_outgoing: bool,
-    /// Whether that certificate must name `server.<datacenter>.<domain>`
-    /// (`verify_server_hostname`). Asks for `verify_outgoing` too.
-    pub verify_server_hostname: bool,
+keys! {
+    /// What an operator configures.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct TlsConfig {
+        /// PEM file of the certificate and its chain. Default: none, and no TLS for those who
+        /// connect.
+        cert_file: Option<PathBuf> => setting("cert_file").shown_as("CertFile", path),
+        /// PEM file of its key.
+        key_file: Option<PathBuf> => setting("key_file").shown_as("KeyFile", |_| "hidden".into()),
+        /// PEM file of the authorities that peers' certificates must come from.
+        ca_file: Option<PathBuf> => setting("ca_file").shown_as("CAFile", path),
+        /// Directory of such files; not read where there is a `ca_file`.
+        ca_path: Option<PathBuf> => setting("ca_path").shown_as("CAPath", path),
+        /// Whether clients must show a certificate.
+        verify_incoming: bool => verify_incoming().shown("VerifyIncoming"),
+        /// Whether connections to servers use TLS and check their certificate.
+        verify_outgoing: bool => setting("verify_outgoing"),
+        /// Whether that certificate must name `server.<datacenter>.<domain>`. Asks for
+        /// `verify_outgoing` too.
+        verify_server_hostname: bool
+            => setting("verify_server_hostname").shown("VerifyServerHostname"),
+    }
 }
 
 impl TlsConfig {
