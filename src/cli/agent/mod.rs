@@ -81,7 +81,7 @@ fn read_flags(arguments: &[String]) -> Result<Flags, Exit> {
         fragments: options.hcl.clone(),
         settings: interface_settings(|name| std::env::var(name).ok())?
             .into_iter()
-            .chain(options.settings()?)
+            .chain(options::settings(&matches)?)
             .collect(),
     })
 }
