@@ -13,7 +13,6 @@ pub mod clock;
 pub mod config;
 pub mod control;
 pub mod dns;
-#[allow(unused, reason = "config and http move onto it next")]
 mod document;
 pub mod events;
 pub mod filter;

@@ -15,7 +15,6 @@ mod client;
 mod control;
 mod datacenters;
 mod descriptors;
-mod effective;
 mod elections;
 mod join;
 mod keyring_file;

@@ -12,7 +12,6 @@ use serde_json::Value;
 use tokio::sync::{Mutex, Semaphore, oneshot};
 
 use super::descriptors;
-use super::effective::effective;
 use super::logging::Dial;
 use crate::api::Capacity;
 use crate::config::{Config, ConfigError, KeyValues};
@@ -84,7 +83,7 @@ impl Reloader {
             parts,
             http: OnceLock::new(),
             started: config.written.clone(),
-            shown: ArcSwap::from_pointee(effective(config)),
+            shown: ArcSwap::from_pointee(config.shown()),
             running: Mutex::new(config.clone()),
             turns: Arc::new(Semaphore::new(RELOADS_MAX)),
         }
@@ -141,7 +140,8 @@ impl Reloader {
             tracing::warn!(target: "herald::agent", "{warning}");
         }
         let keys = self.started.needing_restart(&new.written).join(", ");
-        let next = taken_on(&running, new);
+        let mut next = running.reloaded(&new);
+        descriptors::leave_room(&mut next);
         let answers = self.answers(&next)?;
         let limits = next.local.limits.clone();
         self.parts.local.load(&next.definitions, limits).await?;
@@ -156,7 +156,7 @@ impl Reloader {
         if let Some(dial) = &self.parts.dial {
             dial.set(next.log.level);
         }
-        self.shown.store(Arc::new(effective(&next)));
+        self.shown.store(Arc::new(next.shown()));
         let meta = next.local.node.meta.clone();
         *running = next;
         self.parts.local.set_meta(meta).await;
@@ -216,31 +216,4 @@ fn replace<T: PartialEq>(place: &mut T, new: T) -> bool {
     let differs = *place != new;
     *place = new;
     differs
-}
-
-/// The configuration that is in force once `new` is taken on.
-fn taken_on(running: &Config, new: Config) -> Config {
-    let mut next = running.clone();
-    let fixed = &running.answers;
-    next.answers = dns::Options {
-        domain: fixed.domain.clone(),
-        alt_domain: fixed.alt_domain.clone(),
-        datacenter: fixed.datacenter.clone(),
-        node_name: fixed.node_name.clone(),
-        unreachable_datacenters: fixed.unreachable_datacenters.clone(),
-        ..new.answers
-    };
-    next.catalog_octets_max = new.catalog_octets_max;
-    next.definitions = new.definitions;
-    next.http.client_connections_max = new.http.client_connections_max;
-    if let (Some(next), Some(new)) = (&mut next.rpc, &new.rpc) {
-        next.connections_of_client_max = new.connections_of_client_max;
-    }
-    descriptors::leave_room(&mut next);
-    next.identity.meta = new.identity.meta;
-    next.local.limits = new.local.limits;
-    next.local.node.meta = new.local.node.meta;
-    next.log.level = new.log.level;
-    next.warnings = new.warnings;
-    next
 }

@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use super::{Layers, StartError, answers, client, elections, servers, streaming};
-use crate::api::{Api, LOCATIONS_PERIOD};
+use crate::api::Api;
 use crate::config::Config;
 use crate::gossip::membership::Membership;
 use crate::metrics::Metrics;
@@ -97,7 +97,7 @@ pub(super) async fn open(
     capacity.set_octets_max(config.catalog_octets_max);
     capacity.show(metrics);
     server.leader.get_or_init(|| api.clone());
-    api.write_locations(LOCATIONS_PERIOD, metrics, &layers.middle);
+    api.write_locations(Api::LOCATIONS_PERIOD, metrics, &layers.middle);
     let node = config.identity.node.clone();
     api.report_location(node, membership.lan.clone(), &layers.middle);
     let (reconciled, lan) = (config.leader.clone(), membership.lan.clone());

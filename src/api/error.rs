@@ -155,7 +155,7 @@ fn innermost(mut text: &str) -> &str {
 
 /// Whether a server says that what it was asked for is wrong.
 fn is_refusal(text: &str) -> bool {
-    const BEGINNINGS: [&str; 9] = [
+    const BEGINNINGS: [&str; 8] = [
         "failed inserting ",
         "Must provide ",
         "Bad node ID",
@@ -164,7 +164,6 @@ fn is_refusal(text: &str) -> bool {
         "Node name ",
         "node name ",
         "service name ",
-        "incompatible coordinate",
     ];
     BEGINNINGS.iter().any(|known| text.starts_with(known))
 }

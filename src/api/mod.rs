@@ -14,17 +14,13 @@ mod call;
 mod capacity;
 mod config;
 mod datacenters;
-mod draft;
 mod entries;
 mod error;
 mod event;
-mod extras;
 mod forward;
 mod keyring;
-mod locations;
 mod method;
 pub mod methods;
-mod pending;
 mod rpc;
 mod selection;
 mod server;
@@ -38,15 +34,10 @@ pub use self::authorize::{AllowAll, Authorizer, Denial, Grants, Resource, Right}
 pub use self::call::Api;
 pub use self::capacity::{Capacity, FullError};
 pub use self::config::Config;
-pub use self::draft::{
-    CheckDraft, DeregistrationDraft, RegisterError, RegistrationDraft, ServiceDraft,
-};
 pub use self::error::{MethodError, RemoteError};
 pub use self::event::unsent;
-pub use self::extras::{ProxyError, ProxyExtras, ServiceExtras};
 pub use self::forward::{Excerpt, Servers};
 pub use self::keyring::{KeyQueryOptions, PoolKeys, RELAY_FACTOR_MAX, RelayFactorError, mistakes};
-pub use self::locations::LOCATIONS_PERIOD;
 pub(crate) use self::method::{Lookup, Read};
 pub use self::rpc::Methods;
 pub(crate) use self::selection::HealthFilter;

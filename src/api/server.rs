@@ -10,7 +10,7 @@ use rand::RngExt;
 use super::capacity::Capacity;
 use super::config::Config;
 use super::error::MethodError;
-use super::pending::PendingLocations;
+use super::methods::coordinate::PendingLocations;
 use super::wire::QueryMeta;
 use crate::clock;
 use crate::gossip::membership::Membership;

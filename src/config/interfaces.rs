@@ -2,8 +2,10 @@
 //! of networks are those of the RFCs named beside them.
 
 use std::cmp::Ordering;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
+use ipnet::IpNet;
+use itertools::Itertools as _;
 use nix::net::if_::InterfaceFlags;
 
 use crate::types;
@@ -50,22 +52,11 @@ pub(super) fn all() -> Vec<Interface> {
 pub(super) fn networks() -> Vec<types::Network> {
     // Without a netmask only the address itself is known.
     let network = |found: Interface| match found.prefix {
-        0 => Network {
-            base: found.address,
-            prefix: bits(found.address),
-        },
-        prefix => Network {
-            base: found.address,
-            prefix,
-        },
+        0 => IpNet::from(found.address),
+        _ => found.network(),
     };
-    let mut networks: Vec<types::Network> = all()
-        .into_iter()
-        .map(|found| network(found).into())
-        .collect();
-    networks.sort_unstable_by_key(|network| (network.address, network.prefix));
-    networks.dedup();
-    networks
+    let networks = all().into_iter().map(network).sorted().dedup();
+    networks.map(types::Network::from).collect()
 }
 
 /// Bits set in a netmask.
@@ -93,11 +84,6 @@ impl Interface {
         self.flags.contains(flag)
     }
 
-    /// Whether its address lies in `network`.
-    pub(super) fn is_within(&self, network: &Network) -> bool {
-        network.contains(self.address)
-    }
-
     /// Whether its address is set apart for special purposes (RFC 6890), mostly private use.
     pub(super) fn is_private(&self) -> bool {
         self.is_in(&SPECIAL)
@@ -111,8 +97,8 @@ impl Interface {
     /// Whether its address lies in one of the networks of a table of this file.
     pub(super) fn is_in(&self, networks: &[&str]) -> bool {
         networks.iter().any(|text| {
-            let network: Network = text.parse().expect("the tables hold networks");
-            network.contains(self.address)
+            let network: IpNet = text.parse().expect("the tables hold networks");
+            network.contains(&self.address)
         })
     }
 
@@ -131,75 +117,17 @@ impl Interface {
         other.default.cmp(&self.default)
     }
 
-    /// The network that it is part of, as in `10.0.0.0/8`.
-    pub(super) fn network(&self) -> String {
-        let network = Network {
-            base: self.address,
-            prefix: self.prefix,
-        };
-        format!("{}/{}", network.first(), self.prefix)
+    /// Gives the network that the address is part of.
+    pub(super) fn network(&self) -> IpNet {
+        IpNet::new(self.address, self.prefix).map_or(self.address.into(), |it| it.trunc())
     }
 }
 
-/// A network: an address and the number of its first bits that count.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Network {
-    base: IpAddr,
-    prefix: u8,
-}
-
-impl std::str::FromStr for Network {
-    type Err = String;
-    fn from_str(text: &str) -> Result<Self, String> {
-        let parsed = || {
-            let (base, prefix) = text.split_once('/').unwrap_or((text, ""));
-            let base: IpAddr = base.parse().ok()?;
-            let prefix = match prefix {
-                "" => bits(base),
-                prefix => prefix.parse().ok()?,
-            };
-            (prefix <= bits(base)).then_some(Self { base, prefix })
-        };
-        parsed().ok_or_else(|| format!("{text:?} is not a network such as \"10.0.0.0/8\""))
-    }
-}
-
-impl From<Network> for types::Network {
-    fn from(network: Network) -> Self {
-        Self {
-            address: network.first(),
-            prefix: network.prefix,
-        }
-    }
-}
-
-impl Network {
-    fn contains(&self, address: IpAddr) -> bool {
-        let other = Self {
-            base: address,
-            prefix: self.prefix,
-        };
-        address.is_ipv4() == self.base.is_ipv4() && other.first() == self.first()
-    }
-
-    /// Its first address.
-    fn first(&self) -> IpAddr {
-        let shift = u32::from(bits(self.base) - self.prefix.min(bits(self.base)));
-        match self.base {
-            IpAddr::V4(base) => {
-                let mask = u32::MAX.checked_shl(shift).unwrap_or(0);
-                Ipv4Addr::from_bits(base.to_bits() & mask).into()
-            }
-            IpAddr::V6(base) => {
-                let mask = u128::MAX.checked_shl(shift).unwrap_or(0);
-                Ipv6Addr::from_bits(base.to_bits() & mask).into()
-            }
-        }
-    }
-}
-
-fn bits(address: IpAddr) -> u8 {
-    if address.is_ipv4() { 32 } else { 128 }
+/// Reads a network; a bare address is a network of one.
+pub(super) fn parse_network(text: &str) -> Result<IpNet, String> {
+    let alone = text.parse::<IpAddr>().map(IpNet::from);
+    let network = alone.or_else(|_| text.parse());
+    network.map_err(|_| format!("{text:?} is not a network such as \"10.0.0.0/8\""))
 }
 
 /// The networks that an RFC sets apart; `None` where that RFC is not known.
@@ -281,8 +209,9 @@ mod tests {
     #[test]
     fn networks_contain_what_shares_their_prefix() {
         let contains = |network: &str, address: &str| {
-            let network: Network = network.parse().unwrap();
-            network.contains(address.parse().unwrap())
+            parse_network(network)
+                .unwrap()
+                .contains(&address.parse::<IpAddr>().unwrap())
         };
         assert!(contains("10.0.0.0/8", "10.255.0.1"));
         assert!(!contains("10.0.0.0/8", "11.0.0.0"));
@@ -290,7 +219,7 @@ mod tests {
         assert!(contains("0.0.0.0/0", "203.0.113.9") && !contains("0.0.0.0/0", "::1"));
         assert!(contains("fd00::/64", "fd00::1") && !contains("fd00::/64", "fd00:0:0:1::1"));
         for text in ["10.0.0.0/33", "x/8", "10.0.0.0/x", "::/129", ""] {
-            assert!(text.parse::<Network>().is_err(), "{text}");
+            assert!(parse_network(text).is_err(), "{text}");
         }
     }
 
@@ -299,7 +228,7 @@ mod tests {
         let known = [919, 1112, 1122, 1918, 3927, 4193, 4291, 5735, 6598, 6890];
         let tables = known.iter().filter_map(|number| networks_of(*number));
         for text in tables.flatten().chain(&NOT_FORWARDED) {
-            assert!(text.parse::<Network>().is_ok(), "{text}");
+            assert!(parse_network(text).is_ok(), "{text}");
         }
         assert_eq!(networks_of(1), None);
     }
@@ -314,6 +243,9 @@ mod tests {
             .unwrap();
         assert!(own.has(InterfaceFlags::IFF_UP | InterfaceFlags::IFF_LOOPBACK));
         assert!(!own.is_forwardable());
-        assert_eq!((own.prefix, own.network()), (8, "127.0.0.0/8".to_owned()));
+        assert_eq!(
+            (own.prefix, own.network().to_string()),
+            (8, "127.0.0.0/8".to_owned())
+        );
     }
 }

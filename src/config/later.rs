@@ -2,15 +2,15 @@
 //! being ignored, unless their value asks for nothing. And keys that could have no effect here,
 //! whatever they say.
 
-use super::error::Problem;
-use super::tree::{Entry, Node, Value};
+use crate::document::keys::{UNSUPPORTED, asks_for_nothing};
+use crate::document::{Fields, Node, Problem};
 
-/// Keys by structure of `raw`.
-const KEYS: [(&str, &[&str]); 13] = [
-    ("Raw", &TOP),
-    ("RawAddresses", &["https", "grpc", "grpc_tls"]),
+/// Keys by section.
+const KEYS: [(&str, &[&str]); 12] = [
+    ("", &TOP),
+    ("addresses", &["https", "grpc", "grpc_tls"]),
     (
-        "RawPorts",
+        "ports",
         &[
             "https",
             "grpc",
@@ -22,7 +22,7 @@ const KEYS: [(&str, &[&str]); 13] = [
         ],
     ),
     (
-        "RawLimits",
+        "limits",
         &[
             "https_handshake_timeout",
             "kv_max_value_size",
@@ -34,7 +34,7 @@ const KEYS: [(&str, &[&str]); 13] = [
         ],
     ),
     (
-        "RawAutopilot",
+        "autopilot",
         &[
             "disable_upgrade_migration",
             "last_contact_threshold",
@@ -43,13 +43,8 @@ const KEYS: [(&str, &[&str]); 13] = [
             "upgrade_version_tag",
         ],
     ),
-    ("RawCheck", &["proxy_grpc", "proxy_http"]),
     (
-        "RawService",
-        &["connect", "kind", "namespace", "partition", "proxy"],
-    ),
-    (
-        "RawDns",
+        "dns_config",
         &[
             "cache_max_age",
             "prefer_namespace",
@@ -59,7 +54,7 @@ const KEYS: [(&str, &[&str]); 13] = [
         ],
     ),
     (
-        "RawHttp",
+        "http_config",
         &[
             "allow_write_http_from",
             "block_endpoints",
@@ -70,12 +65,13 @@ const KEYS: [(&str, &[&str]); 13] = [
             "write_timeout",
         ],
     ),
-    ("RawTelemetry", &TELEMETRY),
+    ("telemetry", &TELEMETRY),
     // There is neither HTTPS nor gRPC to speak TLS.
-    ("RawTls", &["grpc", "https"]),
-    ("RawTlsSettings", &["tls_cipher_suites", "tls_min_version"]),
+    ("tls", &["grpc", "https"]),
+    ("tls.defaults", &TLS),
+    ("tls.internal_rpc", &TLS),
     (
-        "RawUi",
+        "ui_config",
         &[
             "content_path",
             "dashboard_url_templates",
@@ -88,11 +84,11 @@ const KEYS: [(&str, &[&str]); 13] = [
     ),
 ];
 
-/// Keys that are taken with any value, by structure of `raw`: those of a service mesh, of another way
+/// Keys that are taken with any value, by section: those of a service mesh, of another way
 /// to the same answers, of licences.
 const WITHOUT_EFFECT: [(&str, &[&str]); 2] = [
     (
-        "Raw",
+        "",
         &[
             "acl_enforce_version_8",
             "default_intention_policy",
@@ -106,7 +102,7 @@ const WITHOUT_EFFECT: [(&str, &[&str]); 2] = [
         ],
     ),
     (
-        "RawPerformance",
+        "performance",
         &[
             "enable_xds_load_balancing",
             "grpc_keepalive_interval",
@@ -149,7 +145,9 @@ const TELEMETRY: [&str; 22] = [
     "statsite_address",
 ];
 
-const TOP: [&str; 66] = [
+const TLS: [&str; 2] = ["tls_cipher_suites", "tls_min_version"];
+
+const TOP: [&str; 65] = [
     "acl",
     "acl_agent_master_token",
     "acl_agent_token",
@@ -175,7 +173,6 @@ const TOP: [&str; 66] = [
     "config_entries",
     "connect",
     "disable_anonymous_signature",
-    "disable_coordinates",
     "disable_host_node_id",
     "disable_http_unprintable_char_filter",
     "disable_remote_exec",
@@ -218,81 +215,30 @@ const TOP: [&str; 66] = [
     "watches",
 ];
 
-/// Whether `key` of the structure `name` belongs to a feature that does not exist yet.
-pub(super) fn is_later(name: &str, key: &str) -> bool {
-    has(&KEYS, name, key)
-}
-
-/// Whether `key` of the structure `name` is taken, and nothing comes of it.
-pub(super) fn is_without_effect(name: &str, key: &str) -> bool {
-    has(&WITHOUT_EFFECT, name, key)
-}
-
-fn has(table: &[(&str, &[&str])], name: &str, key: &str) -> bool {
-    let mut keys = table
-        .iter()
-        .filter(|(structure, _)| *structure == name)
-        .flat_map(|(_, keys)| keys.iter());
-    keys.any(|known| known.eq_ignore_ascii_case(key))
+/// Takes all these keys out of a configuration.
+pub(super) fn take(fields: &mut Fields<'_>) {
+    for (section, keys) in KEYS {
+        fields.section(section).unsupported(keys);
+    }
+    for (section, keys) in WITHOUT_EFFECT {
+        fields.section(section).skip(keys);
+    }
+    // Unlike the other features that a key disables, this one exists and cannot be turned off.
+    if let Some(mut field) = fields.remove("disable_coordinates")
+        && field.get() == Some(true)
+    {
+        field.refuse::<()>(UNSUPPORTED);
+    }
 }
 
 /// Warnings about keys at the top of `tree` that have no effect, where they ask for one.
 pub(super) fn without_effect(tree: &Node) -> Vec<Problem> {
-    let Value::Object(entries) = &tree.value else {
-        return Vec::new();
-    };
-    let entries = entries.iter().filter(|entry| {
+    let entries = tree.entries().iter().filter(|entry| {
         let mut keys = WARNED_OF.iter();
         keys.any(|key| key.eq_ignore_ascii_case(&entry.key))
             && !asks_for_nothing(&entry.key, &entry.node.value)
     });
     entries
-        .map(|entry| Problem::at(entry.place.clone(), "has no effect".into()).below(&entry.key))
+        .map(|entry| Problem::at(entry.place.clone(), "has no effect").below(&entry.key))
         .collect()
-}
-
-/// Values that ask for what herald does anyway: versions of protocols, the path of the page, the one
-/// partition and namespace that there is.
-const AS_IT_IS: [(&str, &str); 10] = [
-    ("backend", "default"),
-    ("content_path", "/ui/"),
-    ("namespace", "default"),
-    ("partition", "default"),
-    ("protocol", "2"),
-    ("protocol", "3"),
-    ("raft_protocol", "3"),
-    ("tls_min_version", "TLSv1_2"),
-    ("tls_min_version", "tls12"),
-    ("ui_content_path", "/ui/"),
-];
-
-/// Whether the value leaves the feature off, or asks for what herald does anyway.
-pub(super) fn asks_for_nothing(key: &str, value: &Value) -> bool {
-    let key = key.to_ascii_lowercase();
-    let as_it_is = |value: &str| AS_IT_IS.contains(&(&*key, value));
-    // Coordinates are there: only to switch them off is not.
-    let negative = key.starts_with("disable_") && key != "disable_coordinates";
-    match value {
-        Value::Null => true,
-        Value::Boolean(value) => *value == negative,
-        Value::Text(text) => text.is_empty() || text == "0s" || as_it_is(text),
-        Value::List(items) => items.is_empty(),
-        Value::Object(entries) => {
-            let nothing = |entry: &Entry| asks_for_nothing(&entry.key, &entry.node.value);
-            entries.iter().any(is_off) || entries.iter().all(nothing)
-        }
-        // A port of 0 or -1 is off.
-        Value::Number(number) => {
-            number.as_i64().is_some_and(|number| number <= 0) || as_it_is(&number.to_string())
-        }
-    }
-}
-
-/// Whether this member turns the whole feature off, whatever the others say.
-fn is_off(entry: &Entry) -> bool {
-    match &entry.node.value {
-        Value::Boolean(false) => entry.key.eq_ignore_ascii_case("enabled"),
-        Value::Text(mode) => entry.key.eq_ignore_ascii_case("mode") && mode == "disabled",
-        _ => false,
-    }
 }

@@ -2,8 +2,11 @@
 
 use std::str::FromStr;
 
+use crate::document::from_field;
+
 /// How much is logged.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
+#[strum(serialize_all = "UPPERCASE")]
 pub enum Level {
     /// Failures only.
     Error,
@@ -17,17 +20,8 @@ pub enum Level {
     Trace,
 }
 
-impl Level {
-    /// The word in log lines.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Error => "ERROR",
-            Self::Warn => "WARN",
-            Self::Info => "INFO",
-            Self::Debug => "DEBUG",
-            Self::Trace => "TRACE",
-        }
-    }
+from_field! {
+    Level => |field| field.filled()?.parse("a log level as a string", str::parse),
 }
 
 /// The text is no log level; nothing was changed.

@@ -6,16 +6,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use serde::Deserialize;
-
-use super::definitions;
-use super::error::{ConfigError, Problem};
-use super::hcl;
-use super::later;
-use super::raw::Raw;
-use super::tree::{Node, Value};
-use super::written::KeyValues;
-use crate::local::FileDefinitions;
+use super::error::ConfigError;
+use super::{assemble, hcl, later};
+use crate::document::{Node, Place, Problem, Value};
 
 /// Largest configuration file, in octets.
 const FILE_OCTETS_MAX: u64 = 4 * 1024 * 1024;
@@ -110,27 +103,9 @@ pub enum SettingValue {
     Pair(String, String),
 }
 
-/// Most mistakes of one file that are told at once: each costs another reading of the whole.
-const PROBLEMS_MAX: usize = 100;
-
-/// What files and flags say, put together.
-#[derive(Debug)]
-pub(super) struct MergedSources {
-    /// The keys.
-    pub(super) raw: Raw,
-    /// Services and checks with their places.
-    pub(super) definitions: FileDefinitions,
-    /// The same as it was written.
-    pub(super) written: KeyValues,
-    /// The same with the place of each value.
-    pub(super) tree: Node,
-    /// What is taken, and probably not meant.
-    pub(super) warnings: Vec<Problem>,
-}
-
-/// Reads everything that `flags` name into one checked mirror.
-pub(super) fn load(flags: &Flags) -> Result<MergedSources, ConfigError> {
-    let mut whole = Node::empty("default");
+/// Reads everything that `flags` name into one tree; also gives the warnings about the files.
+pub(super) fn merge(flags: &Flags) -> Result<(Node, Vec<Problem>), ConfigError> {
+    let mut whole = Node::default();
     if flags.development {
         whole = whole.merge(Node::parse("flag -dev", DEVELOPMENT)?);
     }
@@ -138,7 +113,7 @@ pub(super) fn load(flags: &Flags) -> Result<MergedSources, ConfigError> {
     for (path, format) in find_files(&flags.files, flags.format)? {
         let node = read(&path, format)?;
         // A mistake is an error also where a later file or flag hides it.
-        if let Err(mistakes) = mirror(&node) {
+        if let Err(mistakes) = assemble::read(&node) {
             problems.extend(mistakes);
         }
         whole = whole.merge(prepare(node, &mut warnings));
@@ -153,14 +128,7 @@ pub(super) fn load(flags: &Flags) -> Result<MergedSources, ConfigError> {
         let node = hcl::parse("flag -hcl", fragment)?;
         whole = whole.merge(prepare(node, &mut warnings));
     }
-    let raw = mirror(&whole).map_err(ConfigError::Values)?;
-    Ok(MergedSources {
-        definitions: definitions::collect(&raw, &whole),
-        written: KeyValues::of(&whole),
-        raw,
-        tree: whole,
-        warnings,
-    })
+    Ok((whole, warnings))
 }
 
 /// Makes a file ready to be laid over others, and adds what its author should know to `warnings`.
@@ -171,46 +139,22 @@ fn prepare(mut node: Node, warnings: &mut Vec<Problem>) -> Node {
     node
 }
 
-/// The mirror of `tree`, or every mistake in it: what is wrong is left out and the rest is read
-/// again, until nothing more is found.
-fn mirror(tree: &Node) -> Result<Raw, Vec<Problem>> {
-    let mut last = match Raw::deserialize(tree) {
-        Ok(raw) => return Ok(raw),
-        Err(problem) => problem,
-    };
-    let mut rest = tree.clone();
-    let mut problems: Vec<Problem> = Vec::new();
-    while problems.len() < PROBLEMS_MAX {
-        let more = rest.remove(last.culprit());
-        if !problems.iter().any(|earlier| last.follows_from(earlier)) {
-            problems.push(last);
-        }
-        match Raw::deserialize(&rest) {
-            Err(next) if more => last = next,
-            _ => break,
-        }
-    }
-    Err(problems)
-}
-
 impl Setting {
+    /// Makes the tree of a file that says the same.
     fn node(&self) -> Node {
-        let source = format!("flag -{}", self.flag);
-        match &self.value {
-            SettingValue::Text(text) => Node::at(&source, self.key, Value::Text(text.clone())),
-            SettingValue::Number(number) => {
-                Node::at(&source, self.key, Value::Number((*number).into()))
-            }
-            SettingValue::Boolean(value) => Node::at(&source, self.key, Value::Boolean(*value)),
-            SettingValue::Item(text) => {
-                let item = Node::alone(&source, Value::Text(text.clone()));
-                Node::at(&source, self.key, Value::List(vec![item]))
-            }
-            SettingValue::Pair(key, value) => {
-                let pair = Node::pair(&source, key, Value::Text(value.clone()));
-                Node::at(&source, self.key, pair.value)
-            }
-        }
+        let place = Place::new(format!("flag -{}", self.flag), None);
+        let node = |value| Node {
+            place: place.clone(),
+            value,
+        };
+        let leaf = match self.value.clone() {
+            SettingValue::Text(text) => node(Value::Text(text)),
+            SettingValue::Number(number) => node(Value::Number(number.into())),
+            SettingValue::Boolean(value) => node(Value::Boolean(value)),
+            SettingValue::Item(text) => node(Value::List(vec![node(Value::Text(text))])),
+            SettingValue::Pair(key, text) => node(Value::Text(text)).below(&key),
+        };
+        self.key.rsplit('.').fold(leaf, Node::below)
     }
 }
 
@@ -275,7 +219,7 @@ pub struct ServiceFile {
 /// a file of its own.
 pub fn read_services(path: &Path) -> Result<ServiceFile, ConfigError> {
     let node = read_service_file(path)?;
-    mirror(&node).map_err(ConfigError::Values)?;
+    assemble::read(&node).map_err(ConfigError::Values)?;
     Ok(ServiceFile::of(node))
 }
 
@@ -289,16 +233,13 @@ pub fn read_services_to_remove(path: &Path) -> Result<ServiceFile, ConfigError> 
 
 fn read_service_file(path: &Path) -> Result<Node, ConfigError> {
     let node = read(path, Format::of(path).unwrap_or(Format::Json))?;
-    let entries = match &node.value {
-        Value::Object(entries) => entries.as_slice(),
-        _ => &[],
-    };
+
     let is_known = |key: &str| {
         SERVICE_KEYS
             .iter()
             .any(|known| known.eq_ignore_ascii_case(key))
     };
-    let foreign = entries.iter().find(|entry| !is_known(&entry.key));
+    let foreign = node.entries().iter().find(|entry| !is_known(&entry.key));
     match foreign {
         Some(entry) => {
             let message = format!(

@@ -1,181 +1,153 @@
 //! The pools that an agent is in, checked.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 use std::time::Duration;
 
-use super::Identity;
-use super::gossip_keys::{Cidr, RawGossip, RetryInterval, Targets, flatten};
-use super::raw::{Attempts, Bounded, Raw};
-use crate::gossip::keyring::Key;
+use super::addresses::targets;
+use super::error::without_number;
+use super::identity::{Host, Identity};
+use crate::document::from_field;
+use crate::document::keys;
+use crate::document::keys::Keys;
+use crate::gossip::keyring::Key as GossipKey;
 use crate::gossip::pool::Target;
 use crate::gossip::{serf, swim};
 use crate::types::Network;
 
-/// The pools that an agent is in.
-#[derive(Clone, Debug)]
-pub struct Gossip {
-    /// That of its datacenter.
-    pub lan: Pool,
-    /// That of the servers of all datacenters; `None` for a client agent, and where it is off
-    /// (`ports.serf_wan` of -1).
-    pub wan: Option<Pool>,
-    /// Key for pools that have no keyring file yet (`encrypt`). Default: no encryption.
-    pub encrypt: Option<Key>,
-    /// Whether what cannot be decrypted is dropped (`encrypt_verify_incoming`). Default yes.
-    pub verify_incoming: bool,
-    /// Whether what is sent is encrypted (`encrypt_verify_outgoing`). Default yes.
-    pub verify_outgoing: bool,
-    /// Whether members that are remembered are joined although this agent had left
-    /// (`rejoin_after_leave`). Default no.
-    pub rejoin_after_leave: bool,
+keys! {
+    /// The pools that an agent is in.
+    #[derive(Clone, Debug)]
+    pub struct Gossip {
+        /// That of its datacenter.
+        lan: Pool = Pool::lan(host, identity) => pool("LAN"),
+        /// That of the servers of all datacenters; `None` for a client agent, and where it is off
+        /// (`ports.serf_wan` of -1).
+        wan: Option<Pool> = Pool::wan(host, identity) => pool("WAN"),
+        /// Key for pools that have no keyring file yet. Default: no encryption.
+        encrypt: Option<GossipKey>
+            => key::<Option<_>>("encrypt")
+                .shown_as("EncryptKey", |key| key.as_ref().map_or("", |_| "hidden").into()),
+        /// Whether what cannot be decrypted is dropped.
+        verify_incoming: bool = true
+            => key("encrypt_verify_incoming").shown("EncryptVerifyIncoming"),
+        /// Whether what is sent is encrypted.
+        verify_outgoing: bool = true
+            => key("encrypt_verify_outgoing").shown("EncryptVerifyOutgoing"),
+        /// Whether members that are remembered are joined although this agent had left.
+        rejoin_after_leave: bool => key("rejoin_after_leave").shown("RejoinAfterLeave"),
+    }
+    pub(super) fn new(host: &Host, identity: &Identity);
 }
 
-/// How an agent is in one pool.
-#[derive(Clone, Debug)]
-pub struct Pool {
-    /// Where it listens; a port of 0 takes a free one.
-    pub bind: SocketAddr,
-    /// Where others reach it; a port of 0 stands for the one that was bound.
-    pub advertise: SocketAddr,
-    /// Timing of membership (`gossip_lan`, `gossip_wan`).
-    pub swim: swim::Config,
-    /// Timing of the layer above (`reconnect_timeout`).
-    pub serf: serf::Config,
-    /// Networks whose members are talked to; empty for all (`serf_lan_allowed_cidrs`).
-    pub allowed: Vec<Network>,
-    /// Where the keys are kept; `None` without `data_dir` or with `disable_keyring_file`.
-    pub keyring_file: Option<PathBuf>,
-    /// Where the members are kept for a restart; `None` without `data_dir`.
-    pub snapshot: Option<PathBuf>,
-    /// Whom to join.
-    pub join: Join,
+keys! {
+    /// How an agent is in one pool.
+    #[derive(Clone, Debug)]
+    pub struct Pool {
+        /// Where it listens; a port of 0 takes a free one.
+        bind: SocketAddr = SocketAddr::new(bind.unwrap_or(host.bind), advertise.port())
+            => derived().shown_as("SerfBindAddr*", url),
+        /// Where others reach it; a port of 0 stands for the one that was bound.
+        advertise: SocketAddr = advertise => derived().shown_as("SerfAdvertiseAddr*", url),
+        /// Timing of membership.
+        swim: swim::Config => part(),
+        /// Timing of the layer above.
+        serf: serf::Config => part(),
+        /// Networks whose members are talked to; empty for all.
+        allowed: Vec<Network>
+            => key::<Vec<_>>("serf_lan_allowed_cidrs|serf_wan_allowed_cidrs")
+                .shown_as("SerfAllowedCIDRs*", |all| all.iter().map(text).collect()),
+        /// Where the keys are kept; `None` without `data_dir` or with `disable_keyring_file`.
+        keyring_file: Option<PathBuf> = file(host, stem, "keyring")
+            .filter(|_| !host.disable_keyring_file),
+        /// Where the members are kept for a restart; `None` without `data_dir`.
+        snapshot: Option<PathBuf> = file(host, stem, "snapshot"),
+        /// The agents to join.
+        join: Join => part(),
+    }
+    fn new(host: &Host, bind: Option<IpAddr>, advertise: SocketAddr, stem: &str);
 }
 
-/// Whom an agent joins in one pool.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Join {
-    /// One of them must be reached at the start (`start_join`, `-join`).
-    pub start: Vec<Target>,
-    /// Tried again and again until one is reached (`retry_join`).
-    pub retry: Vec<Target>,
-    /// Time between two attempts (`retry_interval`). Default 30 s.
-    pub interval: Duration,
-    /// Attempts after which the agent stops; 0 is no bound (`retry_max`). Default 0.
-    pub attempts_max: u32,
-}
-
-/// The pools that `raw` asks for.
-pub(super) fn gossip(raw: &Raw, identity: &Identity) -> Gossip {
-    Gossip {
-        lan: lan(raw, identity),
-        wan: identity.server.then(|| wan(raw, identity)).flatten(),
-        encrypt: raw.encrypt.0.clone(),
-        verify_incoming: raw.encrypt_verify_incoming.unwrap_or(true),
-        verify_outgoing: raw.encrypt_verify_outgoing.unwrap_or(true),
-        rejoin_after_leave: raw.rejoin_after_leave.unwrap_or(false),
+keys! {
+    /// The agents to join in one pool.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Join {
+        /// One of them must be reached at the start.
+        start: Vec<Target>
+            => key_with("start_join|start_join_wan", targets).shown("StartJoinAddrs*"),
+        /// Tried again and again until one is reached.
+        retry: Vec<Target> => key_with("retry_join|retry_join_wan", targets).shown("RetryJoin*"),
+        /// Time between two attempts.
+        interval: Duration = Duration::from_secs(30)
+            => span("retry_interval|retry_interval_wan", Duration::from_millis(100)..=Duration::MAX)
+                .shown_as("RetryJoinInterval*", time),
+        /// Attempts after which the agent stops; 0 is no bound.
+        attempts_max: u32
+            => integer("retry_max|retry_max_wan", 0..=u32::MAX.into())
+                .shown("RetryJoinMaxAttempts*"),
     }
 }
 
-fn lan(raw: &Raw, identity: &Identity) -> Pool {
-    let swim = timed(swim::Config::lan(), &raw.gossip_lan);
-    let mut serf = serf::Config::default();
-    if let Some(timeout) = raw.reconnect_timeout {
-        serf.reconnect_timeout = timeout.0;
+impl Pool {
+    fn lan(host: &Host, identity: &Identity) -> Self {
+        Self::new(host, host.lan_bind, identity.serf_lan, "local")
     }
-    Pool {
-        bind: SocketAddr::new(bind(raw, raw.serf_lan.0), identity.serf_lan.port()),
-        advertise: identity.serf_lan,
-        swim,
-        serf,
-        allowed: networks(raw.serf_lan_allowed_cidrs.as_ref()),
-        keyring_file: keyring_file(raw, identity, "local.keyring"),
-        snapshot: file(identity.data_dir.as_deref(), "local.snapshot"),
-        join: join(
-            raw.start_join.as_ref(),
-            raw.retry_join.as_ref(),
-            raw.retry_interval,
-            raw.retry_max,
-        ),
+
+    fn wan(host: &Host, identity: &Identity) -> Option<Self> {
+        let advertise = identity.serf_wan.filter(|_| identity.server)?;
+        Some(Self {
+            swim: swim::Config::wan(),
+            ..Self::new(host, host.wan_bind, advertise, "remote")
+        })
     }
 }
 
-/// `None` if it is off.
-fn wan(raw: &Raw, identity: &Identity) -> Option<Pool> {
-    let advertise = identity.serf_wan?;
-    let mut serf = serf::Config::default();
-    if let Some(timeout) = raw.reconnect_timeout_wan {
-        serf.reconnect_timeout = timeout.0;
-    }
-    Some(Pool {
-        bind: SocketAddr::new(bind(raw, raw.serf_wan.0), advertise.port()),
-        advertise,
-        swim: timed(swim::Config::wan(), &raw.gossip_wan),
-        serf,
-        allowed: networks(raw.serf_wan_allowed_cidrs.as_ref()),
-        keyring_file: keyring_file(raw, identity, "remote.keyring"),
-        snapshot: file(identity.data_dir.as_deref(), "remote.snapshot"),
-        join: join(
-            raw.start_join_wan.as_ref(),
-            raw.retry_join_wan.as_ref(),
-            raw.retry_interval_wan,
-            raw.retry_max_wan,
-        ),
-    })
-}
-
-fn bind(raw: &Raw, given: Option<IpAddr>) -> IpAddr {
-    let given = given.or(raw.bind_addr.0);
-    given.unwrap_or(Ipv4Addr::UNSPECIFIED.into())
-}
-
-fn timed(mut swim: swim::Config, raw: &RawGossip) -> swim::Config {
-    for (target, given) in [
-        (&mut swim.gossip_interval, raw.gossip_interval),
-        (&mut swim.probe_interval, raw.probe_interval),
-        (&mut swim.probe_timeout, raw.probe_timeout),
-    ] {
-        if let Some(interval) = given {
-            *target = interval.0;
+/// Declares the keys of the pool `name`, which takes the place of `*` in what is shown of them.
+fn pool<T: Keys>(name: &'static str) -> keys::Key<T> {
+    let mut key = keys::part::<T>();
+    key.reader = Box::new(move |source| {
+        source.is_wan = name == "WAN";
+        T::read(source)
+    });
+    key.show = Box::new(move |pool, shown| {
+        let mut own = serde_json::Value::Null;
+        pool.show(&mut own);
+        for (key, value) in own.as_object().into_iter().flatten() {
+            shown[key.replace('*', name)] = value.clone();
         }
-    }
-    if let Some(nodes) = raw.gossip_nodes.and_then(Bounded::get) {
-        swim.gossip_nodes = nodes;
-    }
-    if let Some(multiplier) = raw.retransmit_mult.and_then(Bounded::get) {
-        swim.retransmit_multiplier = multiplier;
-    }
-    if let Some(multiplier) = raw.suspicion_mult.and_then(Bounded::get) {
-        swim.suspicion_multiplier = multiplier;
-    }
-    swim
+    });
+    key
 }
 
-/// The networks of a key that has some.
-pub(super) fn networks(cidrs: Option<&Vec<Cidr>>) -> Vec<Network> {
-    cidrs.into_iter().flatten().map(|cidr| cidr.0).collect()
+/// Gives the path of a pool's file, where Consul has it.
+fn file(host: &Host, stem: &str, kind: &str) -> Option<PathBuf> {
+    Some(host.data_dir.as_ref()?.join(format!("serf/{stem}.{kind}")))
 }
 
-/// A file of gossip, where the reference has it.
-fn file(data_dir: Option<&Path>, name: &str) -> Option<PathBuf> {
-    data_dir.map(|data_dir| data_dir.join("serf").join(name))
+from_field! {
+    GossipKey => |field| field.filled()?.parse("a key as a string of base64", read_key),
 }
 
-fn keyring_file(raw: &Raw, identity: &Identity, name: &str) -> Option<PathBuf> {
-    let kept = !raw.disable_keyring_file.unwrap_or(false);
-    file(identity.data_dir.as_deref().filter(|_| kept), name)
+/// Reads a gossip key, or with `@path` the file that holds one.
+fn read_key(text: &str) -> Result<GossipKey, String> {
+    let key = match text.strip_prefix('@') {
+        Some(path) => &read_key_file(path).map_err(|error| {
+            format!("cannot read the key in {path}: {}", without_number(&error))
+        })?,
+        None => text,
+    };
+    key.parse::<GossipKey>().map_err(|error| error.to_string())
 }
 
-fn join(
-    start: Option<&Vec<Targets>>,
-    retry: Option<&Vec<Targets>>,
-    interval: Option<RetryInterval>,
-    attempts_max: Option<Attempts>,
-) -> Join {
-    Join {
-        start: flatten(start),
-        retry: flatten(retry),
-        interval: interval.map_or(Duration::from_secs(30), |interval| interval.0),
-        attempts_max: attempts_max.and_then(Bounded::get).unwrap_or(0),
-    }
+/// Most octets of a file that holds one key.
+const KEY_FILE_OCTETS_MAX: u64 = 4_096;
+
+/// What a file holds, without blanks around it.
+fn read_key_file(path: &str) -> io::Result<String> {
+    let mut text = String::new();
+    let mut file = File::open(path)?.take(KEY_FILE_OCTETS_MAX);
+    file.read_to_string(&mut text)?;
+    Ok(text.trim().to_owned())
 }

@@ -1,170 +1,157 @@
 //! The configuration: reads files and flags, checks them, and makes of them what each part needs.
 //!
-//! `tree` remembers where each value was written, `raw` mirrors the keys, [`Config`] is checked.
-//! The reference's keys keep their names, defaults and meaning; a key whose feature does not exist
-//! yet is refused by name.
+//! Each part declares its own keys (`document::keys`), and [`Config`] lists the parts. `load` lays files
+//! and flags over each other. Consul's keys keep their names, defaults and meaning; `later` refuses by
+//! name those whose feature herald lacks.
 //!
 //! **Invariant**: a [`Config`] exists only if every value in it passed its check; nothing later in
 //! the program asks about configuration again.
 
+mod addresses;
 mod advertise;
-mod check;
-mod definitions;
-mod deserialize;
+mod assemble;
 mod error;
-mod gossip_keys;
 mod hcl;
+mod identity;
 mod interfaces;
 mod later;
 mod level;
 mod load;
 mod membership;
 mod memory;
-mod nearest;
 mod node_id;
-mod raft;
-mod raw;
-mod rpc;
-mod telemetry;
 mod template;
-mod tls;
 mod tree;
 mod warnings;
 mod written;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::activation::Sockets;
+use crate::document::keys;
+use crate::document::keys::Keys as _;
 use crate::log::FileConfig;
 use crate::rpc::Config as RpcConfig;
 use crate::tls::TlsConfig;
-use crate::types::{Datacenter, Meta, Network, NodeId, NodeName};
+use crate::types::Network;
 use crate::{api, dns, http, leader, local, metrics};
 
-pub use error::{ConfigError, Problem};
+pub use crate::document::Problem;
+pub(crate) use crate::document::nearest;
+pub use error::ConfigError;
+use identity::Host;
+pub use identity::Identity;
+pub(crate) use identity::raft_directory;
 pub use level::{Level, LevelError};
 pub use load::{
     Flags, Format, FormatError, ServiceFile, Setting, SettingValue, read_services,
     read_services_to_remove,
 };
 pub use membership::{Gossip, Join, Pool};
-pub(crate) use nearest::nearest;
 pub use node_id::NodeIdFileError;
-pub(crate) use raft::directory as raft_directory;
 pub use written::KeyValues;
 
-/// Everything an agent needs to start, checked.
-#[derive(Clone, Debug)]
-pub struct Config {
-    /// Who the agent is.
-    pub identity: Identity,
+keys! {
+    /// Everything an agent needs to start, checked.
+    #[derive(Clone, Debug)]
+    pub struct Config {
+        /// Who the agent is.
+        identity: Identity = identity.clone() => part(),
+        /// What is logged.
+        log: Log => part(),
+        /// How figures are named and which are shown.
+        metrics: metrics::Naming => part(),
+        /// File that holds the process id while the agent runs.
+        pid_file: Option<PathBuf> => key("pid_file"),
+        /// Which signals make it leave the cluster instead of just stopping.
+        leave: Leave = Leave::new(identity.server) => part(),
+        /// The pools that it is in.
+        gossip: Gossip = Gossip::new(host, identity) => part(),
+        /// The agent RPC; `None` on a client agent, which serves none.
+        rpc: Option<RpcConfig> = host.rpc(identity) => part(),
+        /// How servers are called.
+        calls: crate::rpc::PoolConfig,
+        /// Certificates of the agent RPC, and who is asked for one. Default: no TLS.
+        tls: TlsConfig => part(),
+        /// How a server takes part in the log.
+        raft: crate::raft::Config = identity.raft() => part(),
+        /// Who votes in the cluster that it leads.
+        autopilot: leader::Autopilot => part(),
+        /// Reads and writes of shared state.
+        api: api::Config = api::Config::new(identity.datacenter.clone(), identity.server_address)
+            => part(),
+        /// Octets of memory that the catalog of a server may take; at that, nothing new enters. 0
+        /// is no bound. Default: a quarter of what this process may take.
+        catalog_octets_max: u64 = memory::octets().map_or(0, |octets| octets / 4)
+            => integer("limits.catalog_octets_max", 0..=i64::MAX).reloads(),
+        /// Services and checks of this node.
+        local: local::Config
+            = local::Config::new(identity.entry(), identity.server, identity.state_dir()) => part(),
+        /// Those that the files define.
+        definitions: local::FileDefinitions => local::FileDefinitions::key().reloads(),
+        /// This node's own entry in the catalog.
+        leader: leader::Config = leader::Config {
+            node: identity.entry(),
+            datacenter: identity.datacenter.clone(),
+            interval: Duration::from_secs(60),
+        },
+        /// What DNS answers.
+        answers: dns::Options
+            = dns::Options::new(identity.datacenter.clone(), identity.node.clone()) => part(),
+        /// Directory of static zones.
+        zones_dir: Option<PathBuf> => key("zones_dir"),
+        /// Where DNS listens; `None` if it is off.
+        dns: Option<dns::Config> = host.dns(identity) => part(),
+        /// Where HTTP listens; no address if it is off.
+        http: http::Config = host.http(identity) => part(),
+        /// What it was read from, to be read again.
+        flags: Flags,
+        /// What was written there.
+        written: KeyValues,
+        /// What is taken, and an operator should know before relying on this agent.
+        warnings: Vec<String> => derived().reloads(),
+    }
+    fn new(host: &Host, identity: &Identity);
+}
+
+keys! {
     /// What is logged.
-    pub log: Log,
-    /// How figures are named and which are shown (`telemetry`).
-    pub metrics: metrics::Naming,
-    /// File that holds the process id while the agent runs (`pid_file`).
-    pub pid_file: Option<PathBuf>,
-    /// Which signals make it leave the cluster instead of just stopping.
-    pub leave: Leave,
-    /// The pools that it is in.
-    pub gossip: Gossip,
-    /// The agent RPC; `None` on a client agent, which serves none.
-    pub rpc: Option<RpcConfig>,
-    /// How servers are called.
-    pub calls: crate::rpc::PoolConfig,
-    /// Certificates of the agent RPC, and who is asked for one. Default: no TLS.
-    pub tls: TlsConfig,
-    /// How a server takes part in the log.
-    pub raft: crate::raft::Config,
-    /// Who votes in the cluster that it leads (`autopilot`).
-    pub autopilot: leader::Autopilot,
-    /// Reads and writes of shared state.
-    pub api: api::Config,
-    /// Octets of memory that the catalog of a server may take; at that, nothing new enters. 0 is no
-    /// bound (`limits.catalog_octets_max`). Default: a quarter of what this process may take.
-    pub catalog_octets_max: u64,
-    /// Services and checks of this node.
-    pub local: local::Config,
-    /// Those that the files define.
-    pub definitions: local::FileDefinitions,
-    /// This node's own entry in the catalog.
-    pub leader: leader::Config,
-    /// What DNS answers.
-    pub answers: dns::Options,
-    /// Directory of static zones (`zones_dir`).
-    pub zones_dir: Option<PathBuf>,
-    /// Where DNS listens; `None` if it is off.
-    pub dns: Option<dns::Config>,
-    /// Where HTTP listens; no address if it is off.
-    pub http: http::Config,
-    /// What it was read from, to be read again.
-    pub flags: Flags,
-    /// What was written there.
-    pub written: KeyValues,
-    /// What is taken, and an operator should know before relying on this agent.
-    pub warnings: Vec<String>,
+    #[derive(Clone, Debug)]
+    pub struct Log {
+        /// The least severe level that is logged; `-dev` sets `DEBUG`.
+        level: Level = Level::Info => key("log_level").reloads().shown_as("LogLevel", text),
+        /// One JSON object a line.
+        json: bool => key("log_json"),
+        /// Files that get the log besides standard output.
+        file: Option<FileConfig> => log_file(),
+    }
 }
 
-/// Who an agent is; constant while it runs.
-#[derive(Clone, Debug)]
-pub struct Identity {
-    /// Name of its node (`node_name`). Default: the host's name.
-    pub node: NodeName,
-    /// Id of its node (`node_id`). Default: the one in the file `node-id` of `data_dir`, else a new
-    /// one.
-    pub node_id: NodeId,
-    /// Its datacenter (`datacenter`). Default `dc1`.
-    pub datacenter: Datacenter,
-    /// Metadata of its node (`node_meta`).
-    pub meta: Meta,
-    /// Whether it is a server (`server`). Default no.
-    pub server: bool,
-    /// Whether it was told to elect itself (`bootstrap`, or `bootstrap_expect` of 1).
-    pub bootstrap: bool,
-    /// Servers that found a cluster together, this one included (`bootstrap_expect` from 2 on); 0
-    /// if it was not told to.
-    pub expect: u32,
-    /// Whether it runs in development mode (`-dev`).
-    pub development: bool,
-    /// Address of the servers' protocol for peers (`advertise_addr` and `ports.server`).
-    pub server_address: SocketAddr,
-    /// Address for gossip within the datacenter (`advertise_addr` and `ports.serf_lan`).
-    pub serf_lan: SocketAddr,
-    /// Address for gossip between datacenters (`advertise_addr_wan` and `ports.serf_wan`); `None`
-    /// if it is off.
-    pub serf_wan: Option<SocketAddr>,
-    /// Addresses that clients of HTTP and DNS use (`client_addr`).
-    pub client: Vec<IpAddr>,
-    /// The address that agents of other datacenters use (`advertise_addr_wan`). Default: the one
-    /// that those of its own use.
-    pub wan_address: IpAddr,
-    /// Directory for what must survive (`data_dir`).
-    pub data_dir: Option<PathBuf>,
+/// Declares the keys of the log's files, which count only if a path is given.
+fn log_file() -> keys::Key<Option<FileConfig>> {
+    keys::Key::new("", |source| {
+        let mut file = FileConfig::default();
+        FileConfig::read(source)(&mut file);
+        Some((!file.path.as_os_str().is_empty()).then_some(file))
+    })
 }
 
-/// What is logged.
-#[derive(Clone, Debug)]
-pub struct Log {
-    /// How much (`log_level`). Default `INFO`, with `-dev` `DEBUG`.
-    pub level: Level,
-    /// One JSON object a line (`log_json`). Default no.
-    pub json: bool,
-    /// Files that get the log besides standard output (`log_file`). Default: none.
-    pub file: Option<FileConfig>,
-}
-
-/// Which signals make an agent leave the cluster before it stops.
-#[derive(Clone, Copy, Debug)]
-pub struct Leave {
-    /// SIGTERM (`leave_on_terminate`). Default: only agents that are no servers.
-    pub on_terminate: bool,
-    /// SIGINT (not `skip_leave_on_interrupt`). Default: only agents that are no servers.
-    pub on_interrupt: bool,
-    /// Longest wait of a server for the others to go on without it (`performance.leave_drain_time`).
-    /// Default 5 s.
-    pub drain: Duration,
+keys! {
+    /// Which signals make an agent leave the cluster before it stops.
+    #[derive(Clone, Copy, Debug)]
+    pub struct Leave {
+        /// Whether SIGTERM does.
+        on_terminate: bool = !server => key("leave_on_terminate"),
+        /// Whether SIGINT does.
+        on_interrupt: bool = !server
+            => key_with("skip_leave_on_interrupt", |skip| Some(!skip.get::<bool>()?)),
+        /// Longest wait of a server for the others to go on without it.
+        drain: Duration = Duration::from_secs(5)
+            => key("performance.leave_drain_time").shown_as("LeaveDrainTime", time),
+    }
+    fn new(server: bool);
 }
 
 impl Config {
@@ -173,17 +160,41 @@ impl Config {
     /// # Errors
     /// The mistakes, each with file, line and key.
     pub fn load(flags: &Flags) -> Result<Self, ConfigError> {
-        check::check(load::load(flags)?, flags)
+        let (tree, warnings) = load::merge(flags)?;
+        assemble::assemble(&tree, &warnings, flags)
+    }
+
+    /// Gives the configuration in force once a running agent has taken over what it can of `new`.
+    #[must_use]
+    pub fn reloaded(&self, new: &Self) -> Self {
+        let mut next = self.clone();
+        next.reload(new);
+        next.local.node = next.identity.entry();
+        next
+    }
+
+    /// Shows the configuration under Consul's names, without secrets.
+    pub fn shown(&self) -> serde_json::Value {
+        // These follow from several keys; each of the others is declared with its key.
+        let mut shown = serde_json::json!({
+            "DNSAddrs": self.dns_addresses().iter().map(keys::url).collect::<Vec<_>>(),
+            "DNSPort": self.dns.as_ref().map_or(-1, |dns| i32::from(dns.port)),
+            "VerifyIncomingRPC": self.tls.verify_incoming,
+            "VerifyOutgoing": self.tls.verifies_servers(),
+            "Version": env!("CARGO_PKG_VERSION"),
+        });
+        if let Some(rpc) = &self.rpc {
+            let advertised = self.identity.server_address;
+            shown["RPCAdvertiseAddr"] = keys::url(&advertised);
+            shown["RPCBindAddr"] = keys::url(&SocketAddr::new(rpc.bind.ip(), advertised.port()));
+        }
+        self.show(&mut shown);
+        shown
     }
 
     /// Has DNS and HTTP take over those of `sockets` that are where they listen. The others are closed.
     pub fn listen_on(&mut self, sockets: &Sockets) {
-        let addresses = |dns: &dns::Config| {
-            let port = dns.port;
-            let addresses = dns.addresses.iter();
-            addresses.map(|ip| SocketAddr::new(*ip, port)).collect()
-        };
-        let datagrams: Vec<SocketAddr> = self.dns.as_ref().map_or_else(Vec::new, addresses);
+        let datagrams = self.dns_addresses();
         let listeners = [datagrams.as_slice(), &self.http.listen].concat();
         sockets.keep(&datagrams, &listeners);
         if let Some(dns) = &mut self.dns {
@@ -206,6 +217,14 @@ impl Config {
     pub fn validate(&self) -> Result<(), ConfigError> {
         local::validate(&self.local, &self.definitions)?;
         self.validate_zones()
+    }
+
+    fn dns_addresses(&self) -> Vec<SocketAddr> {
+        let all = self
+            .dns
+            .iter()
+            .flat_map(|dns| dns.addresses.iter().map(|ip| (*ip, dns.port)));
+        all.map(SocketAddr::from).collect()
     }
 
     /// Where DNS is off, the static zones are not read.

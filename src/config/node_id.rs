@@ -5,7 +5,6 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-use super::Identity;
 use super::error::ConfigError;
 use crate::types::NodeId;
 
@@ -43,36 +42,27 @@ pub struct NodeIdFileError {
     pub source: io::Error,
 }
 
-impl Identity {
-    /// Keeps the id of the node for later starts, where there is a `data_dir`. Reads and writes a
-    /// small file.
-    ///
-    /// # Errors
-    /// The file cannot be written.
-    pub fn keep_node_id(&self) -> Result<(), NodeIdFileError> {
-        let Some(data_dir) = &self.data_dir else {
-            return Ok(());
-        };
-        let path = file(data_dir);
-        let id = self.node_id.to_string();
-        if fs::read_to_string(&path).is_ok_and(|kept| kept.trim() == id) {
-            return Ok(());
-        }
-        let write = || {
-            fs::DirBuilder::new()
-                .recursive(true)
-                .mode(0o700)
-                .create(data_dir)?;
-            // Half an id after a crash would keep the agent from starting again.
-            let temporary = path.with_extension("new");
-            let mut file = fs::File::create(&temporary)?;
-            file.write_all(id.as_bytes())?;
-            file.sync_all()?;
-            fs::rename(&temporary, &path)
-        };
-        write().map_err(|source| NodeIdFileError {
-            path: path.clone(),
-            source,
-        })
+/// Keeps the id for later starts.
+pub(super) fn keep(data_dir: &Path, id: NodeId) -> Result<(), NodeIdFileError> {
+    let path = file(data_dir);
+    let id = id.to_string();
+    if fs::read_to_string(&path).is_ok_and(|kept| kept.trim() == id) {
+        return Ok(());
     }
+    let write = || {
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(data_dir)?;
+        // Half an id after a crash would keep the agent from starting again.
+        let temporary = path.with_extension("new");
+        let mut file = fs::File::create(&temporary)?;
+        file.write_all(id.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(&temporary, &path)
+    };
+    write().map_err(|source| NodeIdFileError {
+        path: path.clone(),
+        source,
+    })
 }

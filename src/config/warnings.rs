@@ -8,9 +8,8 @@ use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use super::error::Problem;
-use super::tree::{Node, Value};
 use super::{Config, Identity};
+use crate::document::{Node, Problem, Value};
 use crate::local::FileDefinitions;
 use crate::types::is_dns_label;
 
@@ -122,7 +121,7 @@ fn about_gossip_key(tree: &Node) -> Option<String> {
     let Value::Text(text) = &node.value else {
         return None;
     };
-    let source = &*node.place.source;
+    let source = node.place.source()?;
     match text.strip_prefix('@') {
         _ if text.is_empty() => None,
         Some(path) => about_file(Path::new(path), what),

@@ -257,8 +257,15 @@ impl Mechanism {
     /// Time between two runs; `None` if it does not run by itself.
     pub fn interval(&self) -> Option<Duration> {
         match self {
-            Self::Ttl(_) | Self::Maintenance => None,
             Self::Alias { .. } => Some(ALIAS_INTERVAL),
+            _ => Some(self.schedule()?.interval),
+        }
+    }
+
+    /// Gives the schedule that the check was registered with.
+    pub fn schedule(&self) -> Option<Schedule> {
+        match self {
+            Self::Ttl(_) | Self::Maintenance | Self::Alias { .. } => None,
             Self::Http(schedule, _)
             | Self::Tcp { schedule, .. }
             | Self::Udp(schedule, _)
@@ -266,7 +273,7 @@ impl Mechanism {
             | Self::H2Ping { schedule, .. }
             | Self::Script(schedule, _)
             | Self::Docker { schedule, .. }
-            | Self::OsService(schedule, _) => Some(schedule.interval),
+            | Self::OsService(schedule, _) => Some(*schedule),
         }
     }
 

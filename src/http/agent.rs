@@ -11,7 +11,8 @@ use axum::http::header::{HeaderName, HeaderValue};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
-use crate::api::wire::{AgentService, CoordinateRecord};
+use crate::api::methods::coordinate::CoordinateRecord;
+use crate::api::wire::AgentService;
 use crate::clock;
 use crate::filter::{CheckRow, Filter, FilterError, RowKind, ServiceRow};
 use crate::gossip::tags;

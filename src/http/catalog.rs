@@ -6,16 +6,18 @@ use axum::response::{IntoResponse, Response};
 
 use super::Shared;
 use super::error::ApiError;
-use super::extract::{ApiJson, Octets};
+use super::extract::{ApiBody, ApiJson, Octets};
 use super::json::{self, Json};
 use super::read::{Get, look_up};
 use super::refusals::Caller;
 use super::routes::Routes;
+use crate::api::Excerpt;
 use crate::api::methods::catalog::{
     ListDatacenters, ListNodes, ListServices, NodeServiceList, NodeServices, ServiceNodes,
 };
 use crate::api::methods::register::{Deregister, Register};
-use crate::api::{DeregistrationDraft, Excerpt, RegistrationDraft};
+use crate::api::wire::{DeregisterRequest, RegisterError, RegisterRequest};
+use crate::document::{Dialect, Fields};
 use crate::store::catalog::Deregistration;
 use crate::types::{Consistency, NodeName, RequestContext, SERF_HEALTH, Status};
 
@@ -53,7 +55,7 @@ async fn register(
 async fn put_entries(
     app: &Shared,
     mut context: RequestContext,
-    body: RegistrationDraft,
+    body: RegisterRequest<'static>,
 ) -> Result<Json<bool>, ApiError> {
     let (datacenter, registration) = body.validate()?;
     context.datacenter = datacenter;
@@ -68,7 +70,7 @@ async fn put_entries(
 async fn deregister(
     State(app): State<Shared>,
     mut context: RequestContext,
-    ApiJson(body): ApiJson<DeregistrationDraft>,
+    ApiJson(body): ApiJson<DeregisterRequest<'static>>,
 ) -> Result<Response, ApiError> {
     let (datacenter, deregistration) = body.validate()?;
     context.datacenter = datacenter;
@@ -148,4 +150,128 @@ async fn node_services(get: Get) -> Result<Response, ApiError> {
         json::to_vec(&list)
     });
     answer.await
+}
+
+impl ApiBody for RegisterRequest<'_> {
+    const DIALECT: Dialect = Dialect::LenientBody;
+    const READER: fn(&mut Fields<'_>) -> Self = Self::from_fields;
+}
+
+impl ApiBody for DeregisterRequest<'_> {
+    const DIALECT: Dialect = Dialect::LenientBody;
+    const READER: fn(&mut Fields<'_>) -> Self = Self::from_fields;
+}
+
+impl From<RegisterError> for ApiError {
+    fn from(error: RegisterError) -> Self {
+        Self::bad_request(error.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::super::arbitrary;
+    use super::super::extract::{decode_body, decode_noting};
+    use super::*;
+    use crate::store::catalog::{Deregistration, Registration};
+    use crate::types::{CheckType, Status, Weights};
+
+    const NAMES: &[&str] = &[
+        "Datacenter",
+        "ID",
+        "Node",
+        "Address",
+        "TaggedAddresses",
+        "NodeMeta",
+        "SkipNodeUpdate",
+        "Service",
+        "Tags",
+        "Port",
+        "Meta",
+        "Weights",
+        "Passing",
+        "Warning",
+        "EnableTagOverride",
+        "Check",
+        "Checks",
+        "CheckID",
+        "Name",
+        "Status",
+        "Notes",
+        "Output",
+        "ServiceID",
+        "Definition",
+        "Interval",
+        "Timeout",
+        "Header",
+        "TCP",
+        "HTTP",
+    ];
+
+    fn registered(body: &str) -> Result<Registration, ApiError> {
+        let body = decode_body::<RegisterRequest<'_>>(body.as_bytes())?;
+        Ok(body.validate().map(|(_, registration)| registration)?)
+    }
+
+    #[test]
+    fn what_is_left_out_has_its_default() {
+        let body = r#"{"node":"n","address":"10.0.0.1","datacenter":null,
+            "service":{"service":"web","weights":{"passing":3}},
+            "check":{"name":"c","serviceid":"web","definition":{"tcp":"x:1","interval":""}}}"#;
+        let registration = registered(body).unwrap();
+        let service = registration.service.unwrap();
+        assert_eq!(service.id.as_str(), "web");
+        assert_eq!(
+            service.weights,
+            Weights {
+                passing: 3,
+                warning: 0
+            }
+        );
+        let check = registration.checks.first().unwrap();
+        assert_eq!((check.id.as_str(), check.status), ("c", Status::Critical));
+        assert_eq!(check.check_type, CheckType::Tcp);
+        assert_eq!(check.definition.as_ref().unwrap().interval, None);
+    }
+
+    #[test]
+    fn a_misspelt_field_is_noted_and_one_that_others_know_is_not() {
+        let skipped = |body: &str| {
+            let noted = decode_noting::<RegisterRequest<'_>>(body.as_bytes());
+            noted.unwrap().1
+        };
+        let misspelt = r#"{"Node":"n","Service":{"Service":"web","Prot":80}}"#;
+        assert_eq!(skipped(misspelt).as_deref(), Some("Service.Prot"));
+        let read_before = r#"{"Node":"n","Partition":"","Service":{"Service":"web","Proxy":{"Mode":""},
+            "Connect":{},"CreateIndex":7},"Checks":[{"Name":"c","ServiceTags":[],"Type":"http",
+            "Definition":{"HTTP":"http://a/","Body":""}}]}"#;
+        assert_eq!(skipped(read_before), None);
+    }
+
+    #[test]
+    fn a_service_goes_before_a_check() {
+        let body = r#"{"Node":"n","ServiceID":"s","CheckID":"c"}"#;
+        let body = decode_body::<DeregisterRequest<'_>>(body.as_bytes()).unwrap();
+        let (_, deregistration) = body.validate().unwrap();
+        assert!(matches!(deregistration, Deregistration::Service(_, _)));
+    }
+
+    proptest! {
+        #[test]
+        fn any_json_registers_or_is_refused(body in arbitrary::body(NAMES)) {
+            if let Err(error) = registered(&body) {
+                prop_assert_eq!(error.status().as_u16(), 400);
+            }
+        }
+
+        #[test]
+        fn any_json_deregisters_or_is_refused(body in arbitrary::body(NAMES)) {
+            let decoded = decode_body::<DeregisterRequest<'_>>(body.as_bytes());
+            if let Err(error) = decoded.and_then(|body| Ok(body.validate()?)) {
+                prop_assert_eq!(error.status().as_u16(), 400);
+            }
+        }
+    }
 }

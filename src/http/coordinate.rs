@@ -6,15 +6,14 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 
 use crate::api::methods::coordinate::{
-    CoordinateDraft, ListDatacenters, ListNodes, LocationDraft, LocationError, OfNode, Update,
+    CoordinateUpdate, DatacenterRecord, ListDatacenters, ListNodes, LocationError, OfNode, Update,
 };
-use crate::api::wire::DatacenterRecord;
+use crate::document::{Dialect, Fields};
 use crate::types::RequestContext;
 
 use super::Shared;
 use super::error::ApiError;
 use super::extract::{ApiBody, ApiJson, Token};
-use super::fields::{FieldError, Fields, Unknown};
 use super::json::{Json, NO_ROWS};
 use super::query::{Query, cut};
 use super::read::{Get, look_up};
@@ -88,27 +87,9 @@ impl From<LocationError> for ApiError {
     }
 }
 
-/// Body of `PUT /v1/coordinate/update`.
-impl ApiBody for LocationDraft {
-    const UNKNOWN: Unknown = Unknown::Ignored;
-
-    fn read(fields: &mut Fields) -> Result<Self, FieldError> {
-        Ok(Self {
-            datacenter: fields.text("Datacenter")?.unwrap_or_default(),
-            node: fields.text("Node")?.unwrap_or_default(),
-            segment: fields.text("Segment")?.unwrap_or_default(),
-            coordinate: fields.object("Coord", read_numbers)?,
-        })
-    }
-}
-
-fn read_numbers(fields: &mut Fields) -> Result<CoordinateDraft, FieldError> {
-    Ok(CoordinateDraft {
-        vector: fields.numbers("Vec")?.unwrap_or_default(),
-        error: fields.number("Error")?.unwrap_or_default(),
-        adjustment: fields.number("Adjustment")?.unwrap_or_default(),
-        height: fields.number("Height")?.unwrap_or_default(),
-    })
+impl ApiBody for CoordinateUpdate<'_> {
+    const DIALECT: Dialect = Dialect::LenientBody;
+    const READER: fn(&mut Fields<'_>) -> Self = Self::from_fields;
 }
 
 /// `PUT /v1/coordinate/update`: says where a node is. It takes up to five seconds to show, and
@@ -120,7 +101,7 @@ fn read_numbers(fields: &mut Fields) -> Result<CoordinateDraft, FieldError> {
 async fn update(
     State(app): State<Shared>,
     mut context: RequestContext,
-    ApiJson(body): ApiJson<LocationDraft>,
+    ApiJson(body): ApiJson<CoordinateUpdate<'static>>,
 ) -> Result<StatusCode, ApiError> {
     let (datacenter, location) = body.validate()?;
     context.datacenter = context.datacenter.or(datacenter);
@@ -137,7 +118,7 @@ mod tests {
 
     fn checked(text: &str) -> Result<Location, (u16, String)> {
         let refused = |error: ApiError| (error.status().as_u16(), error.text().to_owned());
-        let body: LocationDraft = decode_body(text.as_bytes()).map_err(refused)?;
+        let body: CoordinateUpdate<'static> = decode_body(text.as_bytes()).map_err(refused)?;
         let checked = body.validate().map_err(ApiError::from).map_err(refused)?;
         Ok(checked.1)
     }

@@ -12,13 +12,12 @@ use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
 
 use crate::api::MethodError;
+use crate::document::{self, Dialect, Fields, Problem};
 use crate::types::{Consistency, Index, RequestContext};
 
 use super::Shared;
 use super::body;
-use super::decode::{DecodeError, decode};
 use super::error::ApiError;
-use super::fields::{FieldError, Fields, Unknown, read_body};
 use super::query::{Query, cut};
 use crate::types::duration::{self, Span};
 
@@ -33,16 +32,13 @@ pub(crate) struct Tail(pub(crate) String);
 /// The caller's token, for paths that ignore the rest of the context.
 pub(crate) struct Token(pub(crate) Option<Arc<str>>);
 
-/// A request body with a checked type of its own.
+/// A type that a request body is read into.
 pub(crate) trait ApiBody: Sized {
-    /// What becomes of fields that [`ApiBody::read`] does not take.
-    const UNKNOWN: Unknown;
+    /// Whether unknown fields are refused or skipped.
+    const DIALECT: Dialect;
 
-    /// Takes every field it knows.
-    ///
-    /// # Errors
-    /// A field has no acceptable value.
-    fn read(fields: &mut Fields) -> Result<Self, FieldError>;
+    /// Takes every known field.
+    const READER: fn(&mut Fields<'_>) -> Self;
 }
 
 /// A request body, decoded and checked whatever its media type says.
@@ -131,24 +127,18 @@ pub(crate) fn decode_body<T: ApiBody>(octets: &[u8]) -> Result<T, ApiError> {
     decode_noting(octets).map(|(body, _)| body)
 }
 
-/// The same, with the path of an unknown field that was skipped.
+/// Decodes a body, and gives the path of an unknown field that was skipped.
 ///
 /// # Errors
 /// As [`decode_body`].
 pub(crate) fn decode_noting<T: ApiBody>(octets: &[u8]) -> Result<(T, Option<String>), ApiError> {
-    let tree = decode(octets)?;
-    Ok(read_body(tree, T::UNKNOWN, T::read)?)
+    let read = document::read(document::json::parse_body(octets)?, T::DIALECT, T::READER);
+    read.map_err(|mut problems| problems.remove(0).into())
 }
 
-impl From<DecodeError> for ApiError {
-    fn from(error: DecodeError) -> Self {
-        Self::bad_request(format!("Request decode failed: {error}"))
-    }
-}
-
-impl From<FieldError> for ApiError {
-    fn from(error: FieldError) -> Self {
-        Self::bad_request(format!("Request decode failed: {error}"))
+impl From<Problem> for ApiError {
+    fn from(problem: Problem) -> Self {
+        Self::bad_request(format!("Request decode failed: {}", problem.in_body()))
     }
 }
 

@@ -9,12 +9,12 @@ use axum::routing::get;
 use serde::Serialize;
 
 use crate::api::{KeyQueryOptions, PoolKeys, RelayFactorError, mistakes, several};
+use crate::document::{Dialect, Fields};
 use crate::gossip::keyring::Key;
 use crate::gossip::serf::KeyOperation;
 
 use super::error::ApiError;
 use super::extract::{ApiBody, ApiJson};
-use super::fields::{FieldError, Fields, Unknown};
 use super::json::Json;
 use super::query::{Query, cut, parse_bool};
 use super::routes::Routes;
@@ -70,12 +70,10 @@ struct KeyBody {
 }
 
 impl ApiBody for KeyBody {
-    const UNKNOWN: Unknown = Unknown::Refused;
-
-    fn read(fields: &mut Fields) -> Result<Self, FieldError> {
-        let text = fields.text("Key")?.unwrap_or_default();
-        Ok(Self { text })
-    }
+    const DIALECT: Dialect = Dialect::StrictBody;
+    const READER: fn(&mut Fields<'_>) -> Self = |fields| Self {
+        text: fields.get("Key"),
+    };
 }
 
 impl KeyBody {

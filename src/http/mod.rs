@@ -18,6 +18,8 @@ use crate::api::{Api, Resource};
 use crate::clients::Clients;
 use crate::control::Control;
 use crate::dns::Explainer;
+use crate::document::domain;
+use crate::document::keys;
 use crate::events::Events;
 use crate::gossip::membership::Membership;
 use crate::local::Local;
@@ -42,14 +44,11 @@ mod catalog;
 mod connection;
 mod coordinate;
 mod counts;
-mod decode;
 
 mod error;
 mod event;
 mod explain;
 mod extract;
-mod extras;
-mod fields;
 mod health;
 mod host;
 mod json;
@@ -60,7 +59,6 @@ mod path;
 mod query;
 mod read;
 mod refusals;
-mod register;
 mod reply;
 mod routes;
 mod server;
@@ -86,71 +84,55 @@ const GROUPS: &[Group] = &[
     (operator::routes, Some(Resource::OPERATOR)),
 ];
 
-/// Where to listen, and the bounds of what clients may do.
-#[derive(Clone, Debug)]
-pub struct Config {
-    /// Addresses to listen on (`client_addr` or `addresses.http`, with `ports.http`). Port 0 takes
-    /// a free one: see [`Handle::addresses`].
-    pub listen: Vec<SocketAddr>,
-    /// Names, in lower case, that clients may use on a loopback address besides those of this
-    /// machine, and whose web pages may write (`http_config.allowed_hosts`). Default none.
-    pub allowed_hosts: Vec<String>,
-    /// Whether `/ui/` is served (`ui`).
-    pub ui: bool,
-    /// Longest request body, in octets; past it 413. Default 2 MiB.
-    pub body_octets_max: usize,
-    /// Time in which a whole body must arrive; past it 408. Default 30 s.
-    pub body_deadline: Duration,
-    /// Octets of bodies in memory over all requests; past it 503. Default 256 MiB.
-    pub bodies_octets_max: usize,
-    /// Longest request header, in octets; past it 431. At least 8,192, default 65,536.
-    pub header_octets_max: usize,
-    /// Most header fields; past it 431. Default 100.
-    pub header_fields_max: usize,
-    /// Time in which a whole header must arrive; past it 408. Default 10 s.
-    pub header_deadline: Duration,
-    /// Time between requests after which a connection is closed. Default 120 s.
-    pub idle_deadline: Duration,
-    /// Time in which a client may take nothing of its answer before the connection is closed.
-    /// Default 30 s.
-    pub write_deadline: Duration,
-    /// Connections in all; past it 503. Default 8,192.
-    pub connections_max: usize,
-    /// Connections of one client address (`limits.http_max_conns_per_client`); past it 429.
-    /// Default 200.
-    pub client_connections_max: usize,
-    /// Whether Prometheus may read the figures: positive if so
-    /// (`telemetry.prometheus_retention_time`). Figures are kept for as long as the agent runs,
-    /// whatever the time. Default 24 h.
-    pub prometheus_retention: Duration,
-    /// Time for requests in progress when the agent stops. Default 1 s.
-    pub drain: Duration,
-    /// Sockets that are taken where one is at an address to listen on. Default: none.
-    pub sockets: Sockets,
-}
-
-impl Default for Config {
-    fn default() -> Self {
-        Self {
-            listen: vec![SocketAddr::from(([127, 0, 0, 1], 8500))],
-            allowed_hosts: Vec::new(),
-            ui: false,
-            body_octets_max: 2 * 1024 * 1024,
-            body_deadline: Duration::from_secs(30),
-            bodies_octets_max: 256 * 1024 * 1024,
-            header_octets_max: 65_536,
-            header_fields_max: 100,
-            header_deadline: Duration::from_secs(10),
-            idle_deadline: Duration::from_secs(120),
-            write_deadline: Duration::from_secs(30),
-            connections_max: 8_192,
-            client_connections_max: 200,
-            prometheus_retention: Duration::from_secs(24 * 3_600),
-            drain: Duration::from_secs(1),
-            sockets: Sockets::default(),
-        }
+keys! {
+    /// Where to listen, and the bounds of what clients may do.
+    #[derive(Clone, Debug)]
+    pub struct Config {
+        /// Addresses to listen on (`client_addr` or `addresses.http`, with `ports.http`). Port 0
+        /// takes a free one: see [`Handle::addresses`].
+        listen: Vec<SocketAddr> = vec![SocketAddr::from(([127, 0, 0, 1], 8500))]
+            => derived::<Vec<_>>().shown_as("HTTPAddrs", |all| all.iter().map(url).collect()),
+        /// Names, in lower case, that clients may use on a loopback address besides those of this
+        /// machine, and whose web pages may write.
+        allowed_hosts: Vec<String>
+            => key_with("http_config.allowed_hosts", |all| all.list(domain)),
+        /// Whether `/ui/` is served.
+        ui: bool => key("ui").shown("EnableUI"),
+        /// Longest request body, in octets; past it 413.
+        body_octets_max: usize = 2 * 1024 * 1024,
+        /// Time in which a whole body must arrive; past it 408.
+        body_deadline: Duration = Duration::from_secs(30),
+        /// Octets of bodies in memory over all requests; past it 503.
+        bodies_octets_max: usize = 256 * 1024 * 1024,
+        /// Longest request header, at least 8,192 octets; past it 431.
+        header_octets_max: usize = 65_536,
+        /// Most header fields; past it 431.
+        header_fields_max: usize = 100,
+        /// Time in which a whole header must arrive; past it 408.
+        header_deadline: Duration = Duration::from_secs(10),
+        /// Time between requests after which a connection is closed.
+        idle_deadline: Duration = Duration::from_secs(120),
+        /// Time in which a client may take nothing of its answer before the connection is closed.
+        write_deadline: Duration = Duration::from_secs(30),
+        /// Connections in all; past it 503.
+        connections_max: usize = CONNECTIONS_MAX,
+        /// Connections of one client address; past it 429.
+        client_connections_max: usize = 200
+            => connections("limits.http_max_conns_per_client", CONNECTIONS_MAX)
+                .reloads().shown("HTTPMaxConnsPerClient"),
+        /// Whether Prometheus may read the figures: positive if so. Figures are kept for as long as
+        /// the agent runs, whatever the time.
+        prometheus_retention: Duration = Duration::from_secs(24 * 3_600)
+            => key("telemetry.prometheus_retention_time")
+                .shown_as("Telemetry.PrometheusRetentionTime", time),
+        /// Time for requests in progress when the agent stops.
+        drain: Duration = Duration::from_secs(1),
+        /// Sockets that are taken where one is at an address to listen on.
+        sockets: Sockets,
     }
 }
+
+const CONNECTIONS_MAX: usize = 8_192;
 
 /// The parts that the API speaks to.
 #[derive(Clone)]

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use super::error::ApiError;
+pub(super) use crate::document::{cut, shown};
 
 /// Parameters in their order. Names are matched exactly; the first of several wins, unless a
 /// parameter may be repeated.
@@ -107,25 +108,6 @@ fn split_escape(octets: &[u8]) -> Option<(u8, &[u8])> {
     let digit = |octet: u8| char::from(octet).to_digit(16);
     let value = digit(*digits.first()?)? * 16 + digit(*digits.get(1)?)?;
     Some((u8::try_from(value).ok()?, rest))
-}
-
-/// At most 64 characters of `text` in quotes, for error texts.
-pub(crate) fn cut(text: &str) -> String {
-    format!("\"{}\"", shown(text))
-}
-
-/// At most 64 characters of `text`, control characters escaped, for error texts.
-pub(crate) fn shown(text: &str) -> String {
-    let mut characters = text.chars();
-    let mut shown: String = characters
-        .by_ref()
-        .take(64)
-        .flat_map(char::escape_debug)
-        .collect();
-    if characters.next().is_some() {
-        shown.push('…');
-    }
-    shown
 }
 
 #[cfg(test)]

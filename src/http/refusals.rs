@@ -10,9 +10,9 @@ use axum::http::request::Parts;
 use tokio::time::Instant;
 
 use crate::clock;
+use crate::document::{Value, json};
 use crate::log::{OncePerHour, OncePerMinute};
 
-use super::decode::{Value, decode};
 use super::error::ApiError;
 use super::extract::{ApiBody, Client, Octets, decode_noting};
 use super::query::{cut, shown};
@@ -130,17 +130,10 @@ impl Refusals {
 /// The node, or else the id, or else the name that a registration is for, as far as its body can be
 /// read.
 fn id_of(body: &[u8]) -> String {
-    let Ok(Value::Object(fields)) = decode(body) else {
-        return String::new();
-    };
-    let text = |name: &str| {
-        let found = fields
-            .iter()
-            .find(|(key, _)| key.eq_ignore_ascii_case(name));
-        match found {
-            Some((_, Value::Text(text))) if !text.is_empty() => Some(text.clone()),
-            _ => None,
-        }
+    let body = json::parse_body(body).unwrap_or_default();
+    let text = |name| match &body.find(name)?.value {
+        Value::Text(text) if !text.is_empty() => Some(text.clone()),
+        _ => None,
     };
     let mut found = ["Node", "ID", "Name"].into_iter().filter_map(text);
     found.next().unwrap_or_default()

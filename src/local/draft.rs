@@ -1,78 +1,46 @@
-//! Registrations as they were written, and the one check of what they mean: for bodies of the HTTP
-//! API and for configuration files alike.
+//! The one reader of service and check definitions: for files, bodies of `/v1/agent` and the journal.
+//!
+//! A draft has the fields as they were written; validation says what they mean. A `token` is accepted
+//! and has no effect, since herald has no access control lists.
 
 use std::time::Duration;
 
-use crate::health::{Mechanism, MechanismError, Settings};
-use crate::types::{
-    Address, CheckId, Meta, MetaError, NameError, Rest, Service, ServiceId, Status, TaggedAddress,
-    TaggedAddresses, Weights, WeightsError,
-};
-
 use super::definition::{CheckDefinition, ServiceDefinition};
+use crate::api::wire::{NodeService, parse_filled};
+use crate::document::headers;
+use crate::document::{Dialect, Field, Fields, FromField as _, LIST_LENGTH_MAX, cut};
+use crate::health::{Mechanism, MechanismError, Settings};
+use crate::types::{MetaError, NameError, Service, Weights, WeightsError};
 
 /// Most consecutive results that a check may need before it changes.
-pub const RESULTS_MAX: i64 = 1_000_000;
+const RESULTS_MAX: i64 = 1_000_000;
 
-/// Most tags or checks of one service: far above what anybody registers, far below what would hold
-/// up the writer of the catalog.
-pub const LIST_LENGTH_MAX: usize = 1_024;
-
-/// A service with its checks, not yet checked. Empty texts mean that a field was not given.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct ServiceDraft {
-    /// Id; the name where empty.
-    pub id: String,
-    /// Name.
-    pub name: String,
-    /// Tags.
-    pub tags: Vec<String>,
-    /// Own address.
-    pub address: Address,
-    /// Further addresses by label.
-    pub tagged_addresses: Vec<(String, TaggedAddress)>,
-    /// Port; 0 where there is none.
-    pub port: u16,
-    /// Metadata.
-    pub meta: Vec<(String, String)>,
-    /// Whether others may change the tags in the catalog.
-    pub enable_tag_override: bool,
-    /// Weights while passing and while warning.
-    pub weights: Option<(i64, i64)>,
-    /// What it says besides, which is only given back.
-    pub rest: Option<Rest>,
-    /// Its checks, in the order in which they are numbered.
-    pub checks: Vec<CheckDraft>,
+/// A service with its checks, in the order in which those are numbered.
+#[derive(Debug)]
+pub(crate) struct ServiceDraft {
+    service: NodeService<'static>,
+    checks: Vec<CheckDraft>,
 }
 
-/// A check, not yet checked. Empty texts and zeros mean that a field was not given.
+/// The fields of a [`CheckDefinition`]. Empty texts and zeros stand for missing fields.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct CheckDraft {
-    /// Id.
-    pub id: String,
-    /// Name.
-    pub name: String,
-    /// Free text.
-    pub notes: String,
-    /// Status until the first result.
-    pub status: String,
-    /// The service it belongs to, for a check registered by itself.
-    pub service_id: String,
-    /// How it is carried out.
-    pub settings: Settings,
-    /// Time in critical state after which the service goes; zero never.
-    pub deregister_after: Duration,
-    /// Consecutive good results before it turns passing: at most [`RESULTS_MAX`].
-    pub success_before_passing: u32,
-    /// Consecutive bad results before it turns warning: at most [`RESULTS_MAX`].
-    pub failures_before_warning: u32,
-    /// Consecutive bad results before it turns critical: at most [`RESULTS_MAX`].
-    pub failures_before_critical: u32,
-    /// Most octets of output that are kept; `None` is the agent's limit.
-    pub output_octets_max: Option<usize>,
+pub(crate) struct CheckDraft {
+    id: String,
+    name: String,
+    notes: String,
+    status: String,
+    service_id: String,
+    pub(super) settings: Settings,
+    deregister_after: Duration,
+    success_before_passing: u32,
+    failures_before_warning: u32,
+    failures_before_critical: u32,
+    output_octets_max: usize,
+    /// Whether the check stands for a maintenance; only the journal says so.
+    pub(super) is_maintenance: bool,
 }
 
-/// Why a draft describes nothing that can be registered; nothing was changed. The texts are those
+/// A definition is invalid; nothing was changed. The texts are those
 /// of the reference, which clients show.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DraftError {
@@ -118,101 +86,196 @@ pub enum DraftError {
 }
 
 impl ServiceDraft {
-    /// Checks what the fields mean. Empty check objects are ignored.
-    ///
-    /// # Errors
-    /// [`DraftError`].
-    pub fn validate(self) -> Result<ServiceDefinition, DraftError> {
-        if self.name.is_empty() {
+    /// Reads a service of a file or a body.
+    pub(crate) fn from_fields(fields: &mut Fields<'_>) -> Self {
+        let mut service = NodeService::from_fields(fields, "Name");
+        service.tags.take_if(|tags| tags.is_empty());
+        let named_port = fields.with("Ports", default_port);
+        if service.port == 0 {
+            service.port = named_port.into();
+        }
+        let mut checks = fields.with("Checks", |it| it.several(CheckDraft::of_service));
+        fields.take("Token");
+        if fields.dialect() == Dialect::File {
+            checks.extend(fields.with("Check", |it| it.several(CheckDraft::of_service)));
+            fields.unsupported(&["connect", "kind", "namespace", "partition", "proxy"]);
+            // Of a file nothing is kept that would only be given back.
+            fields.with("Locality", |it| it.map(String::from_field));
+            fields.get::<String>("SocketPath");
+            service.meta.take_if(|meta| meta.0.is_empty());
+        } else {
+            checks.extend(fields.with("Check", |it| Some(CheckDraft::of_service(it))));
+            fields.with("Namespace", only_default);
+            fields.with("Partition", only_default);
+            service = service.with_extras(fields);
+        }
+        Self { service, checks }
+    }
+
+    /// Validates the service and its checks.
+    pub(crate) fn validate(self) -> Result<ServiceDefinition, DraftError> {
+        if self.service.service.is_empty() {
             return Err(DraftError::ServiceName);
         }
-        for (what, count) in [("tags", self.tags.len()), ("checks", self.checks.len())] {
+        let tags = self.service.tags.as_ref().map_or(0, Vec::len);
+        for (what, count) in [("tags", tags), ("checks", self.checks.len())] {
             if count > LIST_LENGTH_MAX {
                 return Err(DraftError::Length { what, count });
             }
         }
-        let checks = self
-            .checks
-            .into_iter()
-            .filter(|check| *check != CheckDraft::default())
-            .map(CheckDraft::validate_of_service)
-            .collect::<Result<_, _>>()?;
-        let id = match self.id.as_str() {
-            "" => &self.name,
-            id => id,
-        };
-        let weights = match self.weights {
-            None => Weights::default(),
-            Some((passing, warning)) => Weights::validated(passing, warning)?,
-        };
-        let tagged = self.tagged_addresses.into_iter();
-        let tagged: TaggedAddresses = tagged
-            .map(|(label, address)| (label.into(), address))
-            .collect();
-        let service = Service {
-            id: id.parse()?,
-            name: self.name.parse()?,
-            tags: self.tags.into_iter().map(Into::into).collect(),
-            address: self.address,
-            port: self.port,
-            meta: Meta::validated_of_service(self.meta)?,
-            weights,
-            enable_tag_override: self.enable_tag_override,
-            // None are shown as an absent field.
-            tagged_addresses: (!tagged.is_empty()).then(|| Box::new(tagged)),
-            rest: self.rest,
-        };
-        Ok(ServiceDefinition { service, checks })
+        let checks = self.checks.into_iter().map(CheckDraft::into_definition);
+        Ok(ServiceDefinition {
+            checks: checks.collect::<Result<_, _>>()?,
+            service: validate_service(self.service)?,
+        })
     }
 }
 
+/// Validates names, weights and metadata by the rules of an agent, which are stricter than a catalog's.
+pub(super) fn validate_service(row: NodeService<'_>) -> Result<Service, DraftError> {
+    if let Some(weights) = &row.weights {
+        Weights::validated(weights.passing, weights.warning)?;
+    }
+    let service = row.into_model()?;
+    service.meta.validate_of_service()?;
+    Ok(service)
+}
+
+/// Reads a list of named ports, and gives the default one or else the first.
+fn default_port(field: &mut Field<'_>) -> Option<u16> {
+    let ports = field.several(|port| {
+        port.object(|fields| {
+            fields.take("Name");
+            (fields.get("Default"), fields.get("Port"))
+        })
+    })?;
+    let default = ports.iter().find(|(is_default, _)| *is_default);
+    default.or(ports.first()).map(|(_, port)| *port)
+}
+
+/// Refuses a namespace or partition other than the default one.
+fn only_default(field: &mut Field<'_>) -> Option<()> {
+    let name: String = field.filled()?.get().filter(|name| name != "default")?;
+    let name = cut(&name);
+    field.refuse(format!("{name} is not known, there is only \"default\""))
+}
+
 impl CheckDraft {
-    /// Checks what the fields of a check that is registered by itself mean.
-    ///
-    /// # Errors
-    /// [`DraftError`].
-    pub fn validate(self) -> Result<CheckDefinition, DraftError> {
+    /// Reads a check that stands by itself. In a file its id may stand for its name.
+    pub(crate) fn from_fields(fields: &mut Fields<'_>) -> Self {
+        fields.take("Token");
+        let mut draft = Self::read(fields, "ID");
+        draft.service_id = fields.get("ServiceID");
+        if fields.dialect() == Dialect::File && draft.name.is_empty() {
+            draft.name.clone_from(&draft.id);
+        }
+        draft
+    }
+
+    /// Reads a check within its service. An empty object is ignored.
+    fn of_service(field: &mut Field<'_>) -> Option<Self> {
+        let is_file = field.dialect() == Dialect::File;
+        let draft = field.object(|fields| {
+            // The check belongs to the service that it comes with, whatever it says itself.
+            fields.take("ServiceID");
+            Self::read(fields, if is_file { "ID" } else { "CheckID" })
+        });
+        let draft = draft.filter(|draft| *draft != Self::default())?;
+        if is_file {
+            // Its service validates it again, but here a complaint has the check's own line.
+            field.accept(draft.clone().into_definition())?;
+        }
+        Some(draft)
+    }
+
+    fn read(fields: &mut Fields<'_>, id: &'static str) -> Self {
+        if fields.dialect() == Dialect::File {
+            fields.alias("CheckID", "id");
+            fields.alias("ScriptArgs", "args");
+            fields.take("Token");
+            fields.unsupported(&["proxy_grpc", "proxy_http"]);
+        } else {
+            fields.skip(&["ProxyHTTP", "ProxyGRPC"]);
+        }
+        let results = |field: &mut Field<'_>| field.integer(0..=RESULTS_MAX);
+        Self {
+            id: fields.get(id),
+            name: fields.get("Name"),
+            notes: fields.get("Notes"),
+            status: fields.get("Status"),
+            settings: read_settings(fields),
+            deregister_after: fields.get("DeregisterCriticalServiceAfter"),
+            success_before_passing: fields.with("SuccessBeforePassing", results),
+            failures_before_warning: fields.with("FailuresBeforeWarning", results),
+            failures_before_critical: fields.with("FailuresBeforeCritical", results),
+            output_octets_max: fields.with("OutputMaxSize", |it| it.integer(0..=i32::MAX.into())),
+            ..Self::default()
+        }
+    }
+
+    /// Validates a check that is registered by itself.
+    pub(crate) fn validate(self) -> Result<CheckDefinition, DraftError> {
         if self.name.is_empty() {
             return Err(DraftError::CheckName);
         }
-        let service_id = parse_filled::<ServiceId>(&self.service_id)?;
-        let definition = self.into_definition(&DraftError::Status)?;
-        Ok(CheckDefinition {
-            service_id,
-            ..definition
+        self.into_definition().map_err(|error| match error {
+            DraftError::StatusOfService => DraftError::Status,
+            other => other,
         })
     }
 
-    /// Checks what the fields of a check of a service mean.
-    ///
-    /// # Errors
-    /// [`DraftError`].
-    pub fn validate_of_service(self) -> Result<CheckDefinition, DraftError> {
-        self.into_definition(&DraftError::StatusOfService)
-    }
-
-    fn into_definition(self, bad_status: &DraftError) -> Result<CheckDefinition, DraftError> {
-        let status = match &*self.status {
-            "" => None,
-            text => match text.parse::<Status>() {
-                Ok(status) => Some(status),
-                Err(_) => return Err(bad_status.clone()),
-            },
-        };
-        let mechanism = Mechanism::validated(self.settings)?;
+    /// Validates a check that needs no name.
+    pub(super) fn into_definition(self) -> Result<CheckDefinition, DraftError> {
         let reap_after = Some(self.deregister_after).filter(|after| !after.is_zero());
         Ok(CheckDefinition {
-            id: parse_filled::<CheckId>(&self.id)?,
+            service_id: parse_filled(&self.service_id)?,
+            status: parse_filled(&self.status).map_err(|_| DraftError::StatusOfService)?,
+            mechanism: if self.is_maintenance {
+                Mechanism::Maintenance
+            } else {
+                Mechanism::validated(self.settings)?
+            },
+            id: parse_filled(&self.id)?,
             name: self.name.into(),
             notes: self.notes.into(),
-            status,
             deregister_critical_service_after: reap_after,
             success_before_passing: self.success_before_passing,
             failures_before_warning: self.failures_before_warning,
             failures_before_critical: self.failures_before_critical,
-            output_octets_max: self.output_octets_max,
-            ..CheckDefinition::new(mechanism)
+            output_octets_max: Some(self.output_octets_max).filter(|octets| *octets > 0),
         })
+    }
+}
+
+fn read_settings(fields: &mut Fields<'_>) -> Settings {
+    let (script_args, args): (_, Vec<_>) = (fields.get("ScriptArgs"), fields.get("Args"));
+    let (h2ping, h2ping_use_tls): (String, Option<_>) =
+        (fields.get("H2PING"), fields.get("H2PingUseTLS"));
+    Settings {
+        args: if args.is_empty() { script_args } else { args },
+        // Only a ping uses TLS by default.
+        h2ping_use_tls: h2ping_use_tls.unwrap_or(!h2ping.is_empty()),
+        h2ping,
+        header: fields.with("Header", headers),
+        http: fields.get("HTTP"),
+        method: fields.get("Method"),
+        body: fields.get("Body"),
+        disable_redirects: fields.get("DisableRedirects"),
+        tls_skip_verify: fields.get("TLSSkipVerify"),
+        tls_server_name: fields.get("TLSServerName"),
+        tcp: fields.get("TCP"),
+        tcp_use_tls: fields.get("TCPUseTLS"),
+        udp: fields.get("UDP"),
+        grpc: fields.get("GRPC"),
+        grpc_use_tls: fields.get("GRPCUseTLS"),
+        docker_container_id: fields.get("DockerContainerID"),
+        shell: fields.get("Shell"),
+        os_service: fields.get("OSService"),
+        alias_node: fields.get("AliasNode"),
+        alias_service: fields.get("AliasService"),
+        ttl: fields.get("TTL"),
+        interval: fields.get("Interval"),
+        timeout: fields.get("Timeout"),
     }
 }
 
@@ -249,48 +312,41 @@ fn validate_url(url: &str) -> Result<(), DraftError> {
     Err(DraftError::Url { example })
 }
 
-/// Every field that a check may have, in files and in bodies, with a value.
 #[cfg(test)]
-pub(crate) const CHECK_FIELDS: &[(&str, &str)] = &[
-    ("alias_node", r#""""#),
-    ("alias_service", r#""""#),
-    ("args", "[]"),
-    ("body", r#""x""#),
-    ("deregister_critical_service_after", r#""2m""#),
-    ("disable_redirects", "true"),
-    ("docker_container_id", r#""""#),
-    ("failures_before_critical", "3"),
-    ("failures_before_warning", "2"),
-    ("grpc", r#""""#),
-    ("grpc_use_tls", "true"),
-    ("h2ping", r#""""#),
-    ("h2ping_use_tls", "true"),
-    ("header", r#"{"X-A":["b"]}"#),
-    ("http", r#""http://127.0.0.1/""#),
-    ("interval", r#""5s""#),
-    ("method", r#""PUT""#),
-    ("name", r#""n""#),
-    ("notes", r#""x""#),
-    ("os_service", r#""""#),
-    ("output_max_size", "100"),
-    ("script_args", "[]"),
-    ("service_id", r#""web""#),
-    ("shell", r#""""#),
-    ("status", r#""passing""#),
-    ("success_before_passing", "2"),
-    ("tcp", r#""""#),
-    ("tcp_use_tls", "true"),
-    ("timeout", r#""1s""#),
-    ("tls_server_name", r#""x""#),
-    ("tls_skip_verify", "true"),
-    ("udp", r#""""#),
-];
-
-fn parse_filled<T: std::str::FromStr<Err = NameError>>(
-    text: &str,
-) -> Result<Option<T>, DraftError> {
-    match text {
-        "" => Ok(None),
-        text => Ok(Some(text.parse()?)),
-    }
+pub(crate) mod fixture {
+    /// Every field that a check may have, in files and in bodies, with a value.
+    pub(crate) const CHECK_FIELDS: &[(&str, &str)] = &[
+        ("alias_node", r#""""#),
+        ("alias_service", r#""""#),
+        ("args", "[]"),
+        ("body", r#""x""#),
+        ("deregister_critical_service_after", r#""2m""#),
+        ("disable_redirects", "true"),
+        ("docker_container_id", r#""""#),
+        ("failures_before_critical", "3"),
+        ("failures_before_warning", "2"),
+        ("grpc", r#""""#),
+        ("grpc_use_tls", "true"),
+        ("h2ping", r#""""#),
+        ("h2ping_use_tls", "true"),
+        ("header", r#"{"X-A":["b"]}"#),
+        ("http", r#""http://127.0.0.1/""#),
+        ("interval", r#""5s""#),
+        ("method", r#""PUT""#),
+        ("name", r#""n""#),
+        ("notes", r#""x""#),
+        ("os_service", r#""""#),
+        ("output_max_size", "100"),
+        ("script_args", "[]"),
+        ("service_id", r#""web""#),
+        ("shell", r#""""#),
+        ("status", r#""passing""#),
+        ("success_before_passing", "2"),
+        ("tcp", r#""""#),
+        ("tcp_use_tls", "true"),
+        ("timeout", r#""1s""#),
+        ("tls_server_name", r#""x""#),
+        ("tls_skip_verify", "true"),
+        ("udp", r#""""#),
+    ];
 }

@@ -1,7 +1,10 @@
 //! What configuration files define, and why a set of files is refused.
 
 use super::definition::{CheckDefinition, ServiceDefinition};
+use super::draft::{CheckDraft, DraftError, ServiceDraft};
 use super::error::RegisterError;
+use crate::document::Fields;
+use crate::document::keys::Key;
 
 /// Services and checks of all configuration files, in the order in which they were read. Of two
 /// with the same id the later one counts.
@@ -54,4 +57,36 @@ pub enum FilesError {
         /// The limit.
         limit: usize,
     },
+}
+
+impl FileDefinitions {
+    /// Declares the four keys that hold definitions; each takes one object or a list.
+    pub(crate) fn key() -> Key<Self> {
+        Key::new("services|service|checks|check", |source| {
+            let (read, validate) = (ServiceDraft::from_fields, ServiceDraft::validate);
+            let services =
+                ["services", "service"].map(|key| placed(source.fields, key, read, validate));
+            let (read, validate) = (CheckDraft::from_fields, CheckDraft::validate);
+            let checks = ["checks", "check"].map(|key| placed(source.fields, key, read, validate));
+            let (services, checks) = (services.concat(), checks.concat());
+            Some(Self { services, checks })
+        })
+    }
+}
+
+fn placed<D, T>(
+    fields: &mut Fields<'_>,
+    key: &'static str,
+    read: fn(&mut Fields<'_>) -> D,
+    validate: fn(D) -> Result<T, DraftError>,
+) -> Vec<Placed<T>> {
+    fields.with(key, |all| {
+        all.several(|field| {
+            let draft = field.object(read)?;
+            Some(Placed {
+                place: field.node.place.to_string().into(),
+                definition: field.accept(validate(draft))?,
+            })
+        })
+    })
 }

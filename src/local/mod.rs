@@ -49,9 +49,10 @@ use crate::types::{CheckId, Meta, Node, NodeName, ServiceId};
 pub use self::config::{Config, Limits, SyncConfig};
 use self::core::Core;
 pub use self::definition::{CheckDefinition, ServiceDefinition};
+pub use self::draft::DraftError;
 #[cfg(test)]
-pub(crate) use self::draft::CHECK_FIELDS;
-pub use self::draft::{CheckDraft, DraftError, LIST_LENGTH_MAX, RESULTS_MAX, ServiceDraft};
+pub(crate) use self::draft::fixture::CHECK_FIELDS;
+pub(crate) use self::draft::{CheckDraft, ServiceDraft};
 pub use self::error::{
     ChangeError, KeepError, MaintenanceError, RegisterError, ReportError, UnknownCheck,
     UnknownService,

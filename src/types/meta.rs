@@ -51,31 +51,25 @@ impl Meta {
     /// # Errors
     /// The first pair that breaks a rule.
     pub fn validated(pairs: impl IntoIterator<Item = (String, String)>) -> Result<Self, MetaError> {
-        Self::bounded(pairs, |character| {
-            character.is_ascii_alphanumeric() || "-_".contains(character)
-        })
+        let meta = Self::from_pairs(pairs);
+        meta.validate(|character| character.is_ascii_alphanumeric() || "-_".contains(character))?;
+        Ok(meta)
     }
 
-    /// Takes the metadata of a service, which no DNS record shows: as [`Meta::validated`], with any
-    /// characters in its keys but control characters.
+    /// Validates the metadata of a service as [`Meta::validated`] does. No DNS record shows it, so its
+    /// keys may have any characters but control characters.
     ///
     /// # Errors
     /// The first pair that breaks a rule.
-    pub fn validated_of_service(
-        pairs: impl IntoIterator<Item = (String, String)>,
-    ) -> Result<Self, MetaError> {
-        Self::bounded(pairs, |character| !character.is_control())
+    pub fn validate_of_service(&self) -> Result<(), MetaError> {
+        self.validate(|character| !character.is_control())
     }
 
-    fn bounded(
-        pairs: impl IntoIterator<Item = (String, String)>,
-        allowed: fn(char) -> bool,
-    ) -> Result<Self, MetaError> {
-        let meta = Self::from_pairs(pairs);
-        if meta.0.len() > PAIRS_MAX {
+    fn validate(&self, allowed: fn(char) -> bool) -> Result<(), MetaError> {
+        if self.0.len() > PAIRS_MAX {
             return Err(MetaError::Pairs);
         }
-        let wrong = meta.iter().find_map(|(key, value)| {
+        let wrong = self.iter().find_map(|(key, value)| {
             let reason = complaint(key, value, allowed)?;
             Some(MetaError::Pair {
                 key: key.to_owned(),
@@ -83,7 +77,7 @@ impl Meta {
                 reason,
             })
         });
-        wrong.map_or(Ok(meta), Err)
+        wrong.map_or(Ok(()), Err)
     }
 
     /// The value of `key`, which is matched exactly.
@@ -144,7 +138,10 @@ mod tests {
 
     #[test]
     fn keys_of_services_have_any_characters_that_can_be_shown() {
-        let one = |key: &str| Meta::validated_of_service([(key.to_owned(), "x".to_owned())]);
+        let one = |key: &str| {
+            let meta = Meta::from_pairs([(key.to_owned(), "x".to_owned())]);
+            meta.validate_of_service().map(|()| meta)
+        };
         for key in [
             "spring.profiles.active",
             "a b",

@@ -6,8 +6,7 @@
 //!
 //! Source: the recorded calls in `tests/vectors/rpc`.
 
-mod coordinate;
-mod draft;
+mod body;
 mod header;
 mod internal;
 pub(crate) mod json;
@@ -22,19 +21,19 @@ mod rest;
 mod rows;
 mod service;
 mod status;
+mod validate;
 mod value;
 mod write;
 
-pub(crate) use self::coordinate::*;
 pub(crate) use self::header::{Header, WriteHeader, with_header};
 pub(crate) use self::internal::*;
+pub(crate) use self::model::{RegisterError, parse_filled};
 pub(crate) use self::node::*;
 pub(crate) use self::query::*;
 pub(crate) use self::record::record;
 #[cfg(test)]
 pub(crate) use self::reply::*;
 pub(crate) use self::request::*;
-pub(crate) use self::rest::ServiceRest;
 pub(crate) use self::rows::{Rows, read_answer};
 pub(crate) use self::service::*;
 pub(crate) use self::status::*;

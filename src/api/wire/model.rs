@@ -1,127 +1,173 @@
-//! Rows that servers answer, as entries of the catalog.
+//! Turns rows into entries of the catalog.
 //!
-//! What a row says that no entry can hold makes it no row; what it leaves out is the default.
+//! A row with an impossible name or status gives no entry. Other values out of range become their
+//! defaults, as rows of foreign servers need; `validate` refuses those in registrations.
 
+use std::str::FromStr;
 use std::sync::Arc;
+use std::time::Duration;
 
-use super::draft::{definition, pairs};
-use super::rest::{CheckRest, ServiceRest};
-use super::{HealthCheck, Map, Node, NodeService, ServiceAddress, Text};
-use crate::store::catalog::fragment::{Owner, Stamps};
+use super::rest::{CheckRest, RestRecord as _, ServiceRest};
+use super::{HealthCheck, HealthCheckDefinition, Map, Node, NodeService, Text};
 use crate::types::{
-    Address, Check, CheckDefinition, CheckType, Index, Meta, Node as NodeModel, NodeName, Service,
-    TaggedAddress, TaggedAddresses, Weights,
+    self, Address, Check, CheckDefinition, CheckType, Meta, NameError, NodeIdError, Service,
+    StatusError, TaggedAddress, TaggedAddresses, Weights, WeightsError,
 };
 
+/// Refusal of a well-formed registration. Nothing was changed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum RegisterError {
+    /// `Node` is missing.
+    #[error("Must provide node")]
+    NoNode,
+    /// `Address` is missing.
+    #[error("Must provide address if SkipNodeUpdate is not set")]
+    NoAddress,
+    /// A service has an id but no name.
+    #[error("Must provide service name with ID")]
+    NoServiceName,
+    /// A service's address is `0.0.0.0` or `::`.
+    #[error("Invalid service address")]
+    ServiceAddress,
+    /// A port is out of range.
+    #[error("Invalid port {0}: it must be between 0 and 65535")]
+    Port(i64),
+    /// `Datacenter` names none that is known.
+    #[error("No path to datacenter")]
+    NoPathToDatacenter,
+    /// `ID` is no UUID.
+    #[error("Bad node ID: {0}")]
+    NodeId(#[from] NodeIdError),
+    /// A check names another node.
+    #[error("check node {check:?} does not match node {node:?}")]
+    CheckNode {
+        /// Node that the check names.
+        check: String,
+        /// Node of the registration.
+        node: String,
+    },
+    /// A name or id that could never be answered, or is too long.
+    #[error(transparent)]
+    Name(#[from] NameError),
+    /// A status outside the three.
+    #[error(transparent)]
+    Status(#[from] StatusError),
+    /// Weights outside their range.
+    #[error(transparent)]
+    Weights(#[from] WeightsError),
+}
+
 impl Node<'_> {
-    /// The node; `None` for a name that no node can have.
-    pub(crate) fn into_model(self) -> Option<(NodeModel, Stamps)> {
-        let model = NodeModel {
-            id: self.id.parse().ok(),
-            name: self.node.parse().ok()?,
+    /// Gives the node.
+    pub(crate) fn into_model(self) -> Result<types::Node, NameError> {
+        let tagged = pairs(self.tagged_addresses);
+        let tagged = tagged.map(|(label, text)| (label.into(), Address::from_text(&text)));
+        Ok(types::Node {
+            id: parse_filled(&self.id).unwrap_or_default(),
+            name: self.node.parse()?,
             address: Address::from_text(&self.address),
-            tagged_addresses: addresses(self.tagged_addresses),
-            meta: Meta::from_pairs(pairs(self.meta)),
-        };
-        Some((model, stamps(self.create_index, self.modify_index)))
+            tagged_addresses: tagged.collect(),
+            meta: meta(self.meta),
+        })
     }
 }
 
 impl NodeService<'_> {
-    /// The service; `None` for names that none can have.
-    pub(crate) fn into_model(self) -> Option<(Service, Stamps)> {
-        let rest = ServiceRest::sent(&self).keep();
-        let weights = self.weights.map(|it| (it.passing, it.warning));
-        let model = Service {
-            id: self.id.parse().ok()?,
-            name: self.service.parse().ok()?,
-            tags: texts(self.tags).into(),
-            address: Address::from_text(&self.address),
-            port: u16::try_from(self.port).unwrap_or(0),
-            meta: Meta::from_pairs(pairs(self.meta)),
-            weights: checked(weights),
-            enable_tag_override: self.enable_tag_override,
-            tagged_addresses: tagged(self.tagged_addresses),
-            rest,
+    /// Gives the service. Its id is its name where the row has none.
+    pub(crate) fn into_model(self) -> Result<Service, NameError> {
+        // Tags that others may change are given back as a list in any case.
+        let has_empty_tags = self.tags == Some(Vec::new()) && !self.enable_tag_override;
+        let rest = ServiceRest {
+            connect: self.connect,
+            kind: self.kind,
+            locality: self.locality,
+            meta: self.meta.as_ref().filter(|it| it.0.is_empty()).cloned(),
+            proxy: self.proxy,
+            socket_path: self.socket_path,
+            tags: has_empty_tags.then(Vec::new),
         };
-        Some((model, stamps(self.create_index, self.modify_index)))
+        let tagged = pairs(self.tagged_addresses).map(|(label, at)| {
+            let address = Address::from_text(&at.address);
+            let port = at.port.try_into().unwrap_or(0);
+            (label.into(), TaggedAddress { address, port })
+        });
+        let tagged: TaggedAddresses = tagged.collect();
+        let weights = self.weights.unwrap_or_default();
+        Ok(Service {
+            name: self.service.parse()?,
+            id: parse_filled(&self.id)?.map_or_else(|| self.service.parse(), Ok)?,
+            tags: tags(self.tags).into(),
+            address: Address::from_text(&self.address),
+            port: self.port.try_into().unwrap_or(0),
+            meta: meta(self.meta),
+            weights: Weights::validated(weights.passing, weights.warning).unwrap_or_default(),
+            enable_tag_override: self.enable_tag_override,
+            tagged_addresses: (!tagged.is_empty()).then(|| Box::new(tagged)),
+            rest: rest.keep(),
+        })
     }
-}
-
-/// A check with the node it is on, and what its row says of its service.
-pub(crate) struct CheckModel {
-    pub(crate) node: NodeName,
-    pub(crate) check: Check,
-    pub(crate) owner: Option<Owner>,
-    pub(crate) stamps: Stamps,
 }
 
 impl HealthCheck<'_> {
-    /// The check; `None` for names or a status that none can have.
-    pub(crate) fn into_model(self) -> Option<CheckModel> {
-        let rest = CheckRest::sent(&self).keep();
-        let definition = definition(self.definition);
-        let defined = definition != CheckDefinition::default();
-        let service_id = Some(&self.service_id).filter(|id| !id.is_empty());
-        let name = self.service_name.parse().ok();
-        let owner = name.map(|name| Owner {
-            name,
-            tags: texts(self.service_tags),
-        });
-        let check = Check {
-            id: self.id.parse().ok()?,
+    /// Gives the check.
+    pub(crate) fn into_model(self) -> Result<Check, RegisterError> {
+        let definition = definition(self.definition.clone());
+        let rest = CheckRest {
+            definition: self.definition.unmodelled(),
+            exposed_port: self.exposed_port,
+            interval: self.interval,
+            timeout: self.timeout,
+        };
+        Ok(Check {
+            id: self.id.parse()?,
             name: self.name.into(),
-            status: self.status.parse().ok()?,
+            status: self.status.parse()?,
             notes: self.notes.into(),
             output: self.output.into(),
-            service_id: service_id.map(|id| id.parse()).transpose().ok()?,
+            service_id: parse_filled(&self.service_id)?,
             check_type: CheckType::named(&self.check_type).unwrap_or_default(),
-            definition: defined.then(|| Box::new(definition)),
-            rest,
-        };
-        Some(CheckModel {
-            node: self.node.parse().ok()?,
-            check,
-            owner,
-            stamps: stamps(self.create_index, self.modify_index),
+            definition: (definition != CheckDefinition::default()).then(|| Box::new(definition)),
+            rest: rest.keep(),
         })
     }
 }
 
-fn stamps(create: u64, modify: u64) -> Stamps {
-    Stamps {
-        create: Index(create),
-        modify: Index(modify),
+/// Parses a text of a request, where the empty text stands for a missing value.
+pub(crate) fn parse_filled<T: FromStr>(text: &str) -> Result<Option<T>, T::Err> {
+    (!text.is_empty()).then(|| text.parse()).transpose()
+}
+
+pub(super) fn tags(list: Option<Vec<Text<'_>>>) -> Vec<Arc<str>> {
+    list.into_iter().flatten().map(Arc::from).collect()
+}
+
+fn meta(map: Option<Map<'_, Text<'_>>>) -> Meta {
+    Meta::from_pairs(pairs(map).map(|(key, value)| (key.into(), value.into())))
+}
+
+fn pairs<T>(map: Option<Map<'_, T>>) -> impl Iterator<Item = (Text<'_>, T)> {
+    map.into_iter().flat_map(|map| map.0)
+}
+
+fn definition(definition: HealthCheckDefinition<'_>) -> CheckDefinition {
+    let header = pairs(definition.header).map(|(name, values)| {
+        let values = values.into_iter().map(Into::into);
+        (name.into(), values.collect())
+    });
+    CheckDefinition {
+        interval: duration(definition.interval),
+        timeout: duration(definition.timeout),
+        deregister_critical_service_after: duration(definition.deregister_critical_service_after),
+        http: definition.http.into(),
+        header: header.collect(),
+        method: definition.method.into(),
+        tls_skip_verify: definition.tls_skip_verify,
+        tcp: definition.tcp.into(),
     }
 }
 
-fn texts(list: Option<Vec<Text<'_>>>) -> Vec<Arc<str>> {
-    let list = list.into_iter().flatten();
-    list.map(|text| Arc::from(&*text)).collect()
-}
-
-fn checked(weights: Option<(i64, i64)>) -> Weights {
-    let weights = weights.map(|(passing, warning)| Weights::validated(passing, warning));
-    weights.and_then(Result::ok).unwrap_or_default()
-}
-
-fn addresses(map: Option<Map<'_, Text<'_>>>) -> std::collections::BTreeMap<Box<str>, Address> {
-    let pairs = map.into_iter().flat_map(|map| map.0);
-    pairs
-        .map(|(label, text)| (label.into(), Address::from_text(&text)))
-        .collect()
-}
-
-fn tagged(map: Option<Map<'_, ServiceAddress<'_>>>) -> Option<Box<TaggedAddresses>> {
-    let pairs = map.into_iter().flat_map(|map| map.0);
-    let tagged: TaggedAddresses = pairs
-        .map(|(label, at)| {
-            let address = TaggedAddress {
-                address: Address::from_text(&at.address),
-                port: u16::try_from(at.port).unwrap_or(0),
-            };
-            (label.into(), address)
-        })
-        .collect();
-    (!tagged.is_empty()).then(|| Box::new(tagged))
+/// Zero, and what is less, is not set.
+fn duration(nanoseconds: i64) -> Option<Duration> {
+    let nanoseconds = u64::try_from(nanoseconds).ok()?;
+    (nanoseconds > 0).then(|| Duration::from_nanos(nanoseconds))
 }

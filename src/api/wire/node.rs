@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::rest::{CheckRest, ServiceRest};
+use super::rest::{CheckRest, RestRecord as _, ServiceRest};
 use super::{Map, NodeService, Text, record};
 use crate::store::catalog::{CheckEntry, Instance, NodeEntry};
 use crate::types::{Check, CheckDefinition, Datacenter, Meta, Node as Model, NodeId, Service};

@@ -4,6 +4,7 @@ use super::{
     CheckServiceNode, HealthCheck, Map, Node, NodeInfo, NodeServiceList, NodeServices, QueryMeta,
     ServiceNode, Text, record,
 };
+use crate::api::methods::coordinate::LocationRecord;
 
 record! {
     /// Nodes.
@@ -65,6 +66,14 @@ record! {
     /// Nodes with everything on them.
     NodeDumpReply<'a> {
         "Dump" dump: Option<Vec<NodeInfo<'a>>>,
+        flatten { meta: QueryMeta<'a> }
+    }
+}
+
+record! {
+    /// Where nodes are, as reads answer it.
+    LocationsReply<'a> {
+        "Coordinates" locations: Option<Vec<LocationRecord>>,
         flatten { meta: QueryMeta<'a> }
     }
 }

@@ -2,9 +2,10 @@
 //!
 //! **Invariant**: names are only added. What one release has kept, later ones give back.
 
+use super::record::is_zero;
 use super::{
-    HealthCheck, HealthCheckDefinition, Locality, Map, NodeService, Proxy, ServiceConnect, Text,
-    decode, encode, record,
+    Decode, Encode, HealthCheckDefinition, Locality, Map, Proxy, ServiceConnect, Text, decode,
+    encode, record,
 };
 use crate::types::Rest;
 
@@ -32,62 +33,19 @@ record! {
     }
 }
 
-impl<'a> ServiceRest<'a> {
-    /// Of what an agent has sent.
-    pub(super) fn sent(service: &NodeService<'a>) -> Self {
-        // Tags that others may change are given back as a list in any case.
-        let tags = service.tags.as_ref();
-        let tags = tags.filter(|tags| tags.is_empty() && !service.enable_tag_override);
-        let meta = service.meta.as_ref().filter(|meta| meta.0.is_empty());
-        Self {
-            connect: service.connect.clone(),
-            kind: service.kind.clone(),
-            locality: service.locality.clone(),
-            meta: meta.cloned(),
-            proxy: service.proxy.clone(),
-            socket_path: service.socket_path.clone(),
-            tags: tags.cloned(),
-        }
+/// A record that the catalog keeps as a [`Rest`].
+pub(super) trait RestRecord<'a>: Decode<'a> + Encode + Default + PartialEq {
+    /// Decodes a kept record. Were its octets damaged, the agent would write its entry anew.
+    fn kept(rest: Option<&'a Rest>) -> Self {
+        rest.and_then(|rest| decode(rest.octets()).ok())
+            .unwrap_or_default()
     }
 
-    /// What was kept.
-    pub(crate) fn kept(rest: Option<&'a Rest>) -> Self {
-        // Nobody else writes these octets; were they damaged, an agent would write its service anew.
-        let read = |rest: &'a Rest| decode(rest.octets());
-        rest.map(read).and_then(Result::ok).unwrap_or_default()
-    }
-
-    /// What is to be kept.
-    pub(crate) fn keep(&self) -> Option<Rest> {
-        if *self == Self::default() {
-            return None;
-        }
-        Rest::new(encode(self))
+    /// Encodes the record, unless it says nothing.
+    fn keep(&self) -> Option<Rest> {
+        Rest::new((!is_zero(self)).then(|| encode(self))?)
     }
 }
 
-impl<'a> CheckRest<'a> {
-    /// Of what an agent has sent.
-    pub(super) fn sent(check: &HealthCheck<'a>) -> Self {
-        Self {
-            definition: check.definition.clone().unmodelled(),
-            exposed_port: check.exposed_port,
-            interval: check.interval.clone(),
-            timeout: check.timeout.clone(),
-        }
-    }
-
-    /// What was kept.
-    pub(crate) fn kept(rest: Option<&'a Rest>) -> Self {
-        let read = |rest: &'a Rest| decode(rest.octets());
-        rest.map(read).and_then(Result::ok).unwrap_or_default()
-    }
-
-    /// What is to be kept.
-    pub(super) fn keep(&self) -> Option<Rest> {
-        if *self == Self::default() {
-            return None;
-        }
-        Rest::new(encode(self))
-    }
-}
+impl<'a> RestRecord<'a> for ServiceRest<'a> {}
+impl<'a> RestRecord<'a> for CheckRest<'a> {}

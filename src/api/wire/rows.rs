@@ -1,13 +1,14 @@
 //! Reads the rows of a server's answer into a fragment of the catalog, one by one.
 
+use super::model::tags;
 use super::value::answer_reader;
 use super::{
     CheckServiceNode, Decode as _, DecodeError, Fields as _, HealthCheck, Node, NodeInfo,
     NodeService, QueryMeta,
 };
 use crate::msgpack::Reader;
-use crate::store::catalog::fragment::Fragment;
-use crate::types::NodeName;
+use crate::store::catalog::fragment::{Fragment, Owner, Stamps};
+use crate::types::{Index, NodeName};
 
 /// What the rows of an answer are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,7 +103,8 @@ fn read_node(reader: &mut Reader<'_>, into: &mut Fragment) -> Result<(), DecodeE
 }
 
 fn put_node(row: Node<'_>, into: &mut Fragment) -> Result<Option<NodeName>, DecodeError> {
-    let Some((node, stamps)) = row.into_model() else {
+    let stamps = stamps(row.create_index, row.modify_index);
+    let Ok(node) = row.into_model() else {
         return Ok(None);
     };
     let name = node.name.clone();
@@ -115,15 +117,19 @@ fn put_service(
     row: NodeService<'_>,
     into: &mut Fragment,
 ) -> Result<(), DecodeError> {
-    if let Some((service, stamps)) = row.into_model() {
+    let stamps = stamps(row.create_index, row.modify_index);
+    if let Ok(service) = row.into_model() {
         into.put_instance(node, service, stamps)?;
     }
     Ok(())
 }
 
-fn put_check(row: HealthCheck<'_>, into: &mut Fragment) -> Result<(), DecodeError> {
-    if let Some(row) = row.into_model() {
-        into.put_check(&row.node, row.check, row.owner, row.stamps)?;
+fn put_check(mut row: HealthCheck<'_>, into: &mut Fragment) -> Result<(), DecodeError> {
+    let stamps = stamps(row.create_index, row.modify_index);
+    let (name, tags) = (row.service_name.parse(), tags(row.service_tags.take()));
+    let owner = name.ok().map(|name| Owner { name, tags });
+    if let (Ok(node), Ok(check)) = (row.node.parse(), row.into_model()) {
+        into.put_check(&node, check, owner, stamps)?;
     }
     Ok(())
 }
@@ -162,4 +168,9 @@ fn put_dump(row: NodeInfo<'_>, into: &mut Fragment) -> Result<(), DecodeError> {
     }
     let mut checks = row.checks.into_iter().flatten();
     checks.try_for_each(|check| put_check(check, into))
+}
+
+fn stamps(create: u64, modify: u64) -> Stamps {
+    let (create, modify) = (Index(create), Index(modify));
+    Stamps { create, modify }
 }

@@ -1,7 +1,7 @@
 //! Services on nodes, and rows that join a service with its node.
 
 use super::node::{addresses_of, filled, id_of, meta_of, texts};
-use super::rest::ServiceRest;
+use super::rest::{RestRecord as _, ServiceRest};
 use super::{HealthCheck, Map, Node, Part, Raw, Text, record};
 use crate::store::catalog::{Instance, NodeEntry};
 use crate::types::{Datacenter, Service};

@@ -4,6 +4,9 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
+use crate::api::methods::coordinate::{
+    CoordinateRecord, CoordinateUpdate, DatacenterRecord, LocationRecord,
+};
 use crate::msgpack::{Reader, Writer};
 
 fn read<'a, T: Decode<'a>>(octets: &'a [u8]) -> Result<T, DecodeError> {

@@ -320,7 +320,7 @@ pub(crate) struct Part<'a>(pub(super) Raw<'a>);
 impl<'a> Decode<'a> for Part<'a> {
     fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
         let value = Raw::read(reader)?;
-        let says_nothing = is_zero_value(&mut Reader::new(value.0))?;
+        let says_nothing = is_zero_value(&mut Reader::new(&value.0))?;
         Ok(Self(if says_nothing { Raw::default() } else { value }))
     }
 }
@@ -332,7 +332,7 @@ impl Encode for Part<'_> {
 }
 
 /// Whether a value is the zero of some type in Go: of a structure, if all of its fields are.
-fn is_zero_value(reader: &mut Reader<'_>) -> Result<bool, DecodeError> {
+pub(super) fn is_zero_value(reader: &mut Reader<'_>) -> Result<bool, DecodeError> {
     // An empty map or list is no structure, and not nil either.
     Ok(match reader.rest().first() {
         None => true,
@@ -357,12 +357,12 @@ fn is_zero_value(reader: &mut Reader<'_>) -> Result<bool, DecodeError> {
 
 /// A value that is carried as it came; nothing is nil.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Raw<'a>(pub(super) &'a [u8]);
+pub(crate) struct Raw<'a>(pub(super) Cow<'a, [u8]>);
 
 impl Raw<'_> {
     /// Whether it is nil, an empty list or an empty map.
     pub(crate) fn is_empty(&self) -> bool {
-        matches!(self.0, [] | [0x80 | 0x90])
+        matches!(*self.0, [] | [0x80 | 0x90])
     }
 }
 
@@ -371,13 +371,13 @@ impl<'a> Decode<'a> for Raw<'a> {
         if reader.nil() {
             return Ok(Self::default());
         }
-        Ok(Self(reader.raw()?))
+        Ok(Self(reader.raw()?.into()))
     }
 }
 
 impl Encode for Raw<'_> {
     fn write(&self, writer: &mut Writer<'_>) {
-        match self.0 {
+        match &*self.0 {
             [] => writer.nil(),
             value => writer.raw(value),
         }

@@ -11,8 +11,8 @@ mod scan;
 
 use std::sync::Arc;
 
-use super::error::Problem;
-use super::tree::{DEPTH_MAX, Entry, Node, Place, Value, is_listed};
+use super::tree::is_listed;
+use crate::document::{DEPTH_MAX, Entry, Node, Place, Problem, Value};
 use scan::{Scanner, Token};
 
 /// Reads a whole text.
@@ -44,10 +44,7 @@ struct Parser<'a> {
 
 impl Parser<'_> {
     fn place(&self, line: usize) -> Place {
-        Place {
-            source: Arc::clone(&self.source),
-            line: Some(line),
-        }
+        Place::new(Arc::clone(&self.source), Some(line))
     }
 
     fn problem(&self, line: usize, message: impl Into<String>) -> Problem {
@@ -129,14 +126,7 @@ impl Parser<'_> {
                 self.name(&mut node, name, line)
                     .map_err(|error| error.below(&key))?;
             }
-            labels => {
-                for label in labels.iter().rev() {
-                    let place = node.place.clone();
-                    let entry = self.entry(label.clone(), line, node);
-                    let value = Value::Object(vec![entry]);
-                    node = Node { place, value };
-                }
-            }
+            labels => node = labels.iter().rfold(node, |node, label| node.below(label)),
         }
         Ok(self.entry(key, line, node))
     }

@@ -7,7 +7,7 @@ use std::cmp::Ordering;
 use nix::net::if_::InterfaceFlags;
 use regex::Regex;
 
-use super::interfaces::{Interface, Network, networks_of};
+use super::interfaces::{Interface, networks_of, parse_network};
 
 /// Longest template, in octets.
 const OCTETS_MAX: usize = 4_096;
@@ -243,7 +243,7 @@ fn attribute(own: &Interface, name: &str) -> Result<String, String> {
     Ok(match name.to_ascii_lowercase().as_str() {
         "address" | "host" => own.address.to_string(),
         "name" => own.name.clone(),
-        "network" => own.network(),
+        "network" => own.network().to_string(),
         "type" if own.address.is_ipv4() => "IPv4".to_owned(),
         "type" => "IPv6".to_owned(),
         _ => return Err(format!("attribute {name:?} is not supported")),
@@ -263,9 +263,11 @@ fn filter(by: &str, value: &str) -> Result<Filter, String> {
             Box::new(move |own| pattern.is_match(&own.address.to_string()))
         }
         "network" => {
-            let networks: Vec<Network> =
-                value.split('|').map(str::parse).collect::<Result<_, _>>()?;
-            Box::new(move |own| networks.iter().any(|network| own.is_within(network)))
+            let networks: Vec<_> = value
+                .split('|')
+                .map(parse_network)
+                .collect::<Result<_, _>>()?;
+            Box::new(move |own| networks.iter().any(|it| it.contains(&own.address)))
         }
         "flag" | "flags" => {
             let flags: Vec<fn(&Interface) -> bool> =

@@ -3,11 +3,13 @@
 //! Long, since each complaint is shown beside the text that earns it.
 
 use std::fs;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use super::*;
+use crate::types::NodeId;
 
 /// A directory that goes with the test.
 struct Directory(PathBuf);
@@ -279,7 +281,7 @@ fn a_wrong_type_is_named_with_key_expectation_and_value() {
         ),
         (
             r#"{"dns_config": 1}"#,
-            "c.json:1: dns_config: expected an object, found a number",
+            "c.json:1: dns_config: expected an object, found 1",
         ),
         (
             r#"{"node_name": ["n", "m"]}"#,
@@ -784,8 +786,8 @@ mod arbitrary {
     use proptest::prelude::*;
     use serde_json::Value as Json;
 
-    use super::super::raw::Raw;
-    use super::super::tree::Node;
+    use super::super::assemble;
+    use crate::document::Node;
 
     /// Keys that exist, so that values get past the first check.
     const KEYS: [&str; 12] = [
@@ -834,8 +836,9 @@ mod arbitrary {
         fn json_is_taken_or_refused_with_its_place(value in json()) {
             let text = serde_json::to_string_pretty(&value).unwrap();
             let result = Node::parse("x", &text)
-                .and_then(|node| <Raw as serde::Deserialize>::deserialize(&node));
-            if let Err(problem) = result {
+                .map_err(|problem| vec![problem])
+                .and_then(|node| assemble::read(&node));
+            for problem in result.err().unwrap_or_default() {
                 prop_assert!(problem.to_string().starts_with("x:"), "{problem}");
             }
         }
@@ -844,9 +847,9 @@ mod arbitrary {
         fn merging_a_tree_with_itself_changes_no_setting(value in json()) {
             let text = value.to_string();
             if let Ok(node) = Node::parse("x", &text) {
-                let once = <Raw as serde::Deserialize>::deserialize(&node).is_ok();
+                let once = assemble::read(&node).is_ok();
                 let twice = node.clone().merge(node);
-                prop_assert_eq!(<Raw as serde::Deserialize>::deserialize(&twice).is_ok(), once);
+                prop_assert_eq!(assemble::read(&twice).is_ok(), once);
             }
         }
     }

@@ -136,7 +136,7 @@ impl Journal {
         }
         let mut text = Vec::new();
         for line in lines {
-            append_line(line, &mut text);
+            record::write(line, &mut text);
         }
         let written = self.file.write_all(&text);
         let synced = written.and_then(|()| {
@@ -239,13 +239,9 @@ fn encode(kind: Kind, lines: &[Vec<Record>]) -> Vec<u8> {
     let mut text = serde_json::to_vec(&header).expect("a text and a number can be written");
     text.push(b'\n');
     for line in lines {
-        append_line(line, &mut text);
+        record::write(line, &mut text);
     }
     text
-}
-
-fn append_line(line: &[Record], text: &mut Vec<u8>) {
-    record::write(line, text).expect("a record has no map whose keys are no texts");
 }
 
 /// Puts a file in the place of another, whole or not at all: the file, and whether its name lasts.

@@ -1,347 +1,177 @@
-//! How services and checks are spelled in the files of `kept`. Fields are only ever added, each with
-//! a default that means what its absence meant before.
-
-use std::time::Duration;
+//! The JSON of services and checks in the journal.
+//!
+//! The reader of files and bodies (`draft`) reads it; this file adds the fields that the journal spells in
+//! a way of its own. Fields are only ever added, and a missing one has the zero of its type.
 
 use data_encoding::BASE64;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
-use crate::health::{Mechanism, Schedule, Settings};
-use crate::types::{Address, Meta, Rest, Service, TaggedAddress, TaggedAddresses, Weights};
+use crate::api::wire::{Map, NodeService, ServiceAddress, Weights};
+use crate::document::Fields;
+use crate::health::Mechanism;
+use crate::local::definition::CheckDefinition;
+use crate::local::draft::{CheckDraft, DraftError, validate_service};
+use crate::types::{CheckId, Rest, Service, ServiceId, Status};
 
-use super::super::definition::CheckDefinition;
+/// Writes the members of one JSON object.
+pub(super) struct Object<'a>(&'a mut Vec<u8>);
 
-/// Why a value of a file is none that could have been written there.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub(super) struct ShapeError(String);
-
-impl ShapeError {
-    pub(super) fn new(reason: &impl ToString) -> Self {
-        Self(reason.to_string())
+impl Object<'_> {
+    /// Appends an object whose members `fill` writes.
+    pub(super) fn write(out: &mut Vec<u8>, fill: impl FnOnce(&mut Object<'_>)) {
+        out.push(b'{');
+        fill(&mut Object(out));
+        out.push(b'}');
     }
-}
 
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
-}
+    /// Begins a member, and gives the place for its value.
+    pub(super) fn key(&mut self, key: &str) -> &mut Vec<u8> {
+        let comma = if self.0.ends_with(b"{") { "" } else { "," };
+        for text in [comma, "\"", key, "\":"] {
+            self.0.extend_from_slice(text.as_bytes());
+        }
+        self.0
+    }
 
-/// A service.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct ServiceShape {
-    id: String,
-    name: String,
-    #[serde(default, skip_serializing_if = "is_default")]
-    tags: Vec<String>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    address: String,
-    #[serde(default, skip_serializing_if = "is_default")]
-    port: u16,
-    #[serde(default, skip_serializing_if = "is_default")]
-    meta: Vec<(String, String)>,
-    weights: (u16, u16),
-    #[serde(default, skip_serializing_if = "is_default")]
-    enable_tag_override: bool,
-    /// Label, address and port.
-    #[serde(default, skip_serializing_if = "is_default")]
-    tagged_addresses: Vec<(String, String, u16)>,
-    /// What is only given back, in Base64.
-    #[serde(default, skip_serializing_if = "is_default")]
-    rest: String,
-}
+    /// Writes a member.
+    pub(super) fn required(&mut self, key: &str, value: impl Serialize) {
+        serde_json::to_writer(self.key(key), &value).expect("records hold no maps");
+    }
 
-impl ServiceShape {
-    pub(super) fn new(service: &Service) -> Self {
-        let tagged = service.tagged_addresses.iter().flat_map(|all| all.iter());
-        let meta = service.meta.iter();
-        Self {
-            id: service.id.to_string(),
-            name: service.name.to_string(),
-            tags: service.tags.iter().map(|tag| tag.as_ref().into()).collect(),
-            address: service.address.to_string(),
-            port: service.port,
-            meta: meta
-                .map(|(key, value)| (key.into(), value.into()))
-                .collect(),
-            weights: (service.weights.passing, service.weights.warning),
-            enable_tag_override: service.enable_tag_override,
-            tagged_addresses: tagged
-                .map(|(label, at)| (label.to_string(), at.address.to_string(), at.port))
-                .collect(),
-            rest: (service.rest.as_ref())
-                .map(|rest| BASE64.encode(rest.octets()))
-                .unwrap_or_default(),
+    /// Writes a member unless it has the zero of its type.
+    pub(super) fn optional<T: Serialize + Default + PartialEq>(&mut self, key: &str, value: &T) {
+        if *value != T::default() {
+            self.required(key, value);
         }
     }
+}
 
-    pub(super) fn validate(self) -> Result<Service, ShapeError> {
-        let tagged = self.tagged_addresses.into_iter();
-        let tagged: TaggedAddresses = tagged
-            .map(|(label, address, port)| {
-                let address = Address::from_text(&address);
-                (label.into(), TaggedAddress { address, port })
-            })
-            .collect();
-        let rest = BASE64.decode(self.rest.as_bytes());
-        let (passing, warning) = self.weights;
-        let weights = Weights::validated(passing.into(), warning.into());
-        Ok(Service {
-            id: self.id.parse().map_err(|error| ShapeError::new(&error))?,
-            name: self.name.parse().map_err(|error| ShapeError::new(&error))?,
-            tags: self.tags.into_iter().map(Into::into).collect(),
-            address: Address::from_text(&self.address),
-            port: self.port,
-            meta: Meta::validated_of_service(self.meta).map_err(|error| ShapeError::new(&error))?,
-            weights: weights.map_err(|error| ShapeError::new(&error))?,
-            enable_tag_override: self.enable_tag_override,
-            tagged_addresses: (!tagged.is_empty()).then(|| Box::new(tagged)),
-            rest: Rest::new(rest.map_err(|error| ShapeError::new(&error))?),
-        })
+pub(super) fn write_service(service: &Service, out: &mut Object<'_>) {
+    let tagged = service.tagged_addresses.iter().flat_map(|all| all.iter());
+    let tagged = tagged.map(|(label, at)| (label, at.address.to_string(), at.port));
+    let (weights, rest) = (service.weights, service.rest.as_ref());
+    out.required("id", service.id.as_str());
+    out.required("name", service.name.as_str());
+    out.optional("tags", &service.tags);
+    out.optional("address", &service.address.to_string());
+    out.optional("port", &service.port);
+    out.optional("meta", &service.meta.iter().collect::<Vec<_>>());
+    out.required("weights", (weights.passing, weights.warning));
+    out.optional("enable_tag_override", &service.enable_tag_override);
+    out.optional("tagged_addresses", &tagged.collect::<Vec<_>>());
+    out.optional("rest", &rest.map(|rest| BASE64.encode(rest.octets())));
+}
+
+pub(super) fn read_service(fields: &mut Fields<'_>) -> Result<Service, DraftError> {
+    let (passing, warning) = fields.with("weights", |it| it.deserialize());
+    let tagged: Vec<_> = fields.with("tagged_addresses", |it| it.deserialize());
+    let tagged = tagged
+        .into_iter()
+        .map(|(label, address, port)| (label, ServiceAddress { address, port }));
+    let mut service = validate_service(NodeService {
+        weights: Some(Weights { passing, warning }),
+        tagged_addresses: Some(Map(tagged.collect())),
+        ..NodeService::from_fields(fields, "Name")
+    })?;
+    let decode = |text: &str| BASE64.decode(text.as_bytes());
+    service.rest = Rest::new(fields.with("rest", |it| it.parse("Base64", decode)));
+    Ok(service)
+}
+
+pub(super) fn write_check(id: &CheckId, check: &CheckDefinition, out: &mut Object<'_>) {
+    let service_id = check.service_id.as_ref();
+    out.required("id", id.as_str());
+    out.required("name", &check.name);
+    // The id that the check was registered with, where it goes on under another.
+    out.optional("asked_id", &check.id.as_ref().map(CheckId::as_str));
+    out.optional("notes", &check.notes);
+    out.optional("status", &check.status.map(Status::as_str));
+    out.optional("service_id", &service_id.map(ServiceId::as_str));
+    out.optional("deregister_after", &check.deregister_critical_service_after);
+    out.optional("success_before_passing", &check.success_before_passing);
+    out.optional("failures_before_warning", &check.failures_before_warning);
+    out.optional("failures_before_critical", &check.failures_before_critical);
+    out.optional("output_octets_max", &check.output_octets_max);
+    if let Some(schedule) = check.mechanism.schedule() {
+        out.required("interval", schedule.interval);
+        out.required("timeout", schedule.timeout);
     }
+    write_mechanism(&check.mechanism, out);
 }
 
-/// How a check was registered.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct CheckShape {
-    name: String,
-    /// The id that it was registered with, where it goes on under another.
-    #[serde(default, skip_serializing_if = "is_default")]
-    asked_id: Option<String>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    notes: String,
-    #[serde(default, skip_serializing_if = "is_default")]
-    status: Option<String>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    service_id: Option<String>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    deregister_after: Option<Duration>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    success_before_passing: u32,
-    #[serde(default, skip_serializing_if = "is_default")]
-    failures_before_warning: u32,
-    #[serde(default, skip_serializing_if = "is_default")]
-    failures_before_critical: u32,
-    #[serde(default, skip_serializing_if = "is_default")]
-    output_octets_max: Option<usize>,
-    /// Stands for maintenance; nothing else is said then.
-    #[serde(default, skip_serializing_if = "is_default")]
-    maintenance: bool,
-    #[serde(flatten)]
-    means: Means,
+pub(super) fn read_check(
+    fields: &mut Fields<'_>,
+) -> Result<(CheckId, CheckDefinition), DraftError> {
+    let id = fields.get::<String>("id").parse()?;
+    fields.alias("asked_id", "ID");
+    fields.alias("deregister_after", "DeregisterCriticalServiceAfter");
+    fields.alias("output_octets_max", "OutputMaxSize");
+    fields.alias("container", "DockerContainerID");
+    let mut draft = CheckDraft::from_fields(fields);
+    draft.is_maintenance = fields.get("maintenance");
+    let (it, tls) = (&mut draft.settings, fields.get("tls"));
+    (it.tcp_use_tls, it.grpc_use_tls, it.h2ping_use_tls) = (tls, tls, tls);
+    Ok((id, draft.into_definition()?))
 }
 
-/// How a check is carried out.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-struct Means {
-    #[serde(skip_serializing_if = "is_default")]
-    ttl: Duration,
-    #[serde(skip_serializing_if = "is_default")]
-    interval: Duration,
-    #[serde(skip_serializing_if = "is_default")]
-    timeout: Duration,
-    #[serde(skip_serializing_if = "is_default")]
-    http: String,
-    #[serde(skip_serializing_if = "is_default")]
-    header: Vec<(String, Vec<String>)>,
-    #[serde(skip_serializing_if = "is_default")]
-    method: String,
-    #[serde(skip_serializing_if = "is_default")]
-    body: String,
-    #[serde(skip_serializing_if = "is_default")]
-    disable_redirects: bool,
-    #[serde(skip_serializing_if = "is_default")]
-    tls: bool,
-    #[serde(skip_serializing_if = "is_default")]
-    tls_skip_verify: bool,
-    #[serde(skip_serializing_if = "is_default")]
-    tls_server_name: String,
-    #[serde(skip_serializing_if = "is_default")]
-    tcp: String,
-    #[serde(skip_serializing_if = "is_default")]
-    udp: String,
-    #[serde(skip_serializing_if = "is_default")]
-    grpc: String,
-    #[serde(skip_serializing_if = "is_default")]
-    h2ping: String,
-    #[serde(skip_serializing_if = "is_default")]
-    args: Vec<String>,
-    #[serde(skip_serializing_if = "is_default")]
-    container: String,
-    #[serde(skip_serializing_if = "is_default")]
-    shell: String,
-    #[serde(skip_serializing_if = "is_default")]
-    os_service: String,
-    #[serde(skip_serializing_if = "is_default")]
-    alias_node: String,
-    #[serde(skip_serializing_if = "is_default")]
-    alias_service: String,
-}
-
-impl CheckShape {
-    pub(super) fn new(definition: &CheckDefinition) -> Self {
-        Self {
-            name: definition.name.to_string(),
-            asked_id: definition.id.as_ref().map(ToString::to_string),
-            notes: definition.notes.to_string(),
-            status: definition.status.map(|status| status.to_string()),
-            service_id: definition.service_id.as_ref().map(ToString::to_string),
-            deregister_after: definition.deregister_critical_service_after,
-            success_before_passing: definition.success_before_passing,
-            failures_before_warning: definition.failures_before_warning,
-            failures_before_critical: definition.failures_before_critical,
-            output_octets_max: definition.output_octets_max,
-            maintenance: definition.mechanism == Mechanism::Maintenance,
-            means: Means::new(&definition.mechanism),
+fn write_mechanism(mechanism: &Mechanism, out: &mut Object<'_>) {
+    let kind = mechanism.check_type().as_str();
+    match mechanism {
+        Mechanism::Maintenance => out.required(kind, true),
+        Mechanism::Ttl(ttl) => out.required(kind, ttl),
+        Mechanism::Http(_, http) => {
+            out.required(kind, &http.url);
+            out.optional("header", &http.header);
+            out.optional("method", &http.method);
+            out.optional("body", &http.body);
+            out.optional("disable_redirects", &http.disable_redirects);
+            out.optional("tls_skip_verify", &http.tls_skip_verify);
+            out.optional("tls_server_name", &http.tls_server_name);
         }
-    }
-
-    pub(super) fn validate(self) -> Result<CheckDefinition, ShapeError> {
-        let mechanism = if self.maintenance {
-            Mechanism::Maintenance
-        } else {
-            let checked = Mechanism::validated(self.means.settings());
-            checked.map_err(|error| ShapeError::new(&error))?
-        };
-        let status = self.status.map(|status| status.parse()).transpose();
-        let service_id = self.service_id.map(|id| id.parse()).transpose();
-        let id = self.asked_id.map(|id| id.parse()).transpose();
-        Ok(CheckDefinition {
-            id: id.map_err(|error| ShapeError::new(&error))?,
-            name: self.name.into(),
-            notes: self.notes.into(),
-            status: status.map_err(|error| ShapeError::new(&error))?,
-            service_id: service_id.map_err(|error| ShapeError::new(&error))?,
-            deregister_critical_service_after: self.deregister_after,
-            success_before_passing: self.success_before_passing,
-            failures_before_warning: self.failures_before_warning,
-            failures_before_critical: self.failures_before_critical,
-            output_octets_max: self.output_octets_max,
-            ..CheckDefinition::new(mechanism)
-        })
-    }
-}
-
-impl Means {
-    #[expect(
-        clippy::too_many_lines,
-        reason = "one arm for each mechanism, none of them long"
-    )]
-    fn new(mechanism: &Mechanism) -> Self {
-        let at = |schedule: &Schedule| Self {
-            interval: schedule.interval,
-            timeout: schedule.timeout,
-            ..Self::default()
-        };
-        match mechanism {
-            Mechanism::Maintenance => Self::default(),
-            Mechanism::Ttl(ttl) => Self {
-                ttl: *ttl,
-                ..Self::default()
-            },
-            Mechanism::Http(schedule, http) => Self {
-                http: http.url.to_string(),
-                header: http.header.clone(),
-                method: http.method.to_string(),
-                body: http.body.to_string(),
-                tls_skip_verify: http.tls_skip_verify,
-                tls_server_name: http.tls_server_name.to_string(),
-                disable_redirects: http.disable_redirects,
-                ..at(schedule)
-            },
-            Mechanism::Tcp {
-                schedule,
-                target,
-                tls,
-                tls_skip_verify,
-                tls_server_name,
-            } => Self {
-                tcp: target.to_string(),
-                tls: *tls,
-                tls_skip_verify: *tls_skip_verify,
-                tls_server_name: tls_server_name.to_string(),
-                ..at(schedule)
-            },
-            Mechanism::Udp(schedule, target) => Self {
-                udp: target.to_string(),
-                ..at(schedule)
-            },
-            Mechanism::Grpc {
-                schedule,
-                target,
-                tls,
-                tls_skip_verify,
-                tls_server_name,
-            } => Self {
-                grpc: target.to_string(),
-                tls: *tls,
-                tls_skip_verify: *tls_skip_verify,
-                tls_server_name: tls_server_name.to_string(),
-                ..at(schedule)
-            },
-            Mechanism::H2Ping {
-                schedule,
-                target,
-                tls,
-                tls_skip_verify,
-            } => Self {
-                h2ping: target.to_string(),
-                tls: *tls,
-                tls_skip_verify: *tls_skip_verify,
-                ..at(schedule)
-            },
-            Mechanism::Script(schedule, args) => Self {
-                args: args.clone(),
-                ..at(schedule)
-            },
-            Mechanism::Docker {
-                schedule,
-                container,
-                shell,
-                args,
-            } => Self {
-                container: container.to_string(),
-                shell: shell.to_string(),
-                args: args.clone(),
-                ..at(schedule)
-            },
-            Mechanism::OsService(schedule, service) => Self {
-                os_service: service.to_string(),
-                ..at(schedule)
-            },
-            Mechanism::Alias { node, service } => Self {
-                alias_node: node.to_string(),
-                alias_service: service.to_string(),
-                ..Self::default()
-            },
+        Mechanism::Tcp {
+            target,
+            tls,
+            tls_skip_verify,
+            tls_server_name,
+            ..
         }
-    }
-
-    fn settings(self) -> Settings {
-        Settings {
-            ttl: self.ttl,
-            interval: self.interval,
-            timeout: self.timeout,
-            http: self.http,
-            header: self.header,
-            method: self.method,
-            body: self.body,
-            disable_redirects: self.disable_redirects,
-            tls_skip_verify: self.tls_skip_verify,
-            tls_server_name: self.tls_server_name,
-            tcp: self.tcp,
-            tcp_use_tls: self.tls,
-            udp: self.udp,
-            grpc: self.grpc,
-            grpc_use_tls: self.tls,
-            h2ping: self.h2ping,
-            h2ping_use_tls: self.tls,
-            args: self.args,
-            docker_container_id: self.container,
-            shell: self.shell,
-            os_service: self.os_service,
-            alias_node: self.alias_node,
-            alias_service: self.alias_service,
+        | Mechanism::Grpc {
+            target,
+            tls,
+            tls_skip_verify,
+            tls_server_name,
+            ..
+        } => {
+            out.optional("tls", tls);
+            out.optional("tls_skip_verify", tls_skip_verify);
+            out.optional("tls_server_name", tls_server_name);
+            out.required(kind, target);
+        }
+        Mechanism::H2Ping {
+            target,
+            tls,
+            tls_skip_verify,
+            ..
+        } => {
+            out.optional("tls", tls);
+            out.optional("tls_skip_verify", tls_skip_verify);
+            out.required(kind, target);
+        }
+        Mechanism::Udp(_, target) | Mechanism::OsService(_, target) => out.required(kind, target),
+        Mechanism::Script(_, args) => out.required("args", args),
+        Mechanism::Docker {
+            container,
+            shell,
+            args,
+            ..
+        } => {
+            out.optional("args", args);
+            out.required("container", container);
+            out.optional("shell", shell);
+        }
+        Mechanism::Alias { node, service } => {
+            out.optional("alias_node", node);
+            out.optional("alias_service", service);
         }
     }
 }

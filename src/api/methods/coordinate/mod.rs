@@ -1,23 +1,30 @@
 //! `Coordinate`: where nodes are in the network.
 
-mod draft;
+mod batch;
 
 use std::collections::BTreeMap;
 
-pub(crate) use self::draft::{CoordinateDraft, LocationDraft, LocationError};
+use serde::{Serialize, Serializer};
+
+pub(in crate::api) use self::batch::PendingLocations;
 use crate::api::method::{Lookup, Read, Row, Write};
 use crate::api::server::Server;
 use crate::api::wire::{
-    CoordinateUpdate, DatacenterRecord, DatacenterRequest, LocationRecord, NodeRequest,
-    QueryOptions, encode,
+    DatacenterRequest, Decode, DecodeError, Encode, NodeRequest, QueryOptions, Text, encode,
+    parse_filled, record,
 };
 use crate::api::{Grants, MethodError, Resource, Right};
+use crate::document::Fields;
 use crate::gossip::pool::Pool;
+use crate::msgpack::{Reader, Writer};
 use crate::store::Scope;
 use crate::store::State;
 use crate::store::coordinate::Coordinates;
 use crate::store::coordinate::Location;
-use crate::types::{Coordinate, Datacenter, Member, MemberStatus, NodeName, RequestContext};
+use crate::types::{
+    Coordinate, CoordinateError, Datacenter, Member, MemberStatus, NameError, NodeName,
+    RequestContext,
+};
 
 /// Lists the known coordinates by the name of their node.
 #[derive(Debug)]
@@ -50,7 +57,7 @@ impl Read for ListNodes {
         state
             .coordinates
             .list("")
-            .map(|(_, row)| record(&row.value))
+            .map(|(_, row)| row_of(&row.value))
     }
 }
 
@@ -89,7 +96,7 @@ impl Read for OfNode {
         self.0
             .iter()
             .filter_map(|name| state.coordinates.of(name))
-            .map(|row| record(&row.value))
+            .map(|row| row_of(&row.value))
     }
 }
 
@@ -109,7 +116,7 @@ impl Write for Update {
     type Reply = ();
 
     fn new(request: CoordinateUpdate<'_>) -> Result<Self, MethodError> {
-        let (_, location) = draft(request).validate().map_err(MethodError::invalid)?;
+        let (_, location) = request.validate().map_err(MethodError::invalid)?;
         Ok(Self(location))
     }
 
@@ -156,21 +163,6 @@ fn refuse_filter(options: &QueryOptions<'_>) -> Result<(), MethodError> {
     ))
 }
 
-fn draft(request: CoordinateUpdate<'_>) -> LocationDraft {
-    let numbers = request.coordinate.map(|numbers| CoordinateDraft {
-        vector: numbers.vector.as_slice().to_vec(),
-        error: numbers.error,
-        adjustment: numbers.adjustment,
-        height: numbers.height,
-    });
-    LocationDraft {
-        datacenter: request.datacenter.into_owned(),
-        node: request.node.into_owned(),
-        segment: request.segment.into_owned(),
-        coordinate: numbers,
-    }
-}
-
 fn by_datacenter(
     known: &[Datacenter],
     members: &[Member],
@@ -212,8 +204,182 @@ fn short_name<'a>(member: &'a Member, datacenter: &str) -> &'a str {
     node.and_then(|node| node.strip_suffix('.')).unwrap_or(name)
 }
 
-fn record(location: &Location) -> LocationRecord {
+fn row_of(location: &Location) -> LocationRecord {
     LocationRecord::new(location.node.as_str(), &location.coordinate)
 }
+
+/// The numbers of a place: as many as there are dimensions, or any other number of them, of which
+/// only the first ones are kept.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(crate) struct Vector {
+    numbers: [f64; Coordinate::DIMENSIONS],
+    /// How many there were.
+    count: usize,
+}
+
+impl Vector {
+    /// The numbers; none where there were too many, which is no place either.
+    pub(crate) fn as_slice(&self) -> &[f64] {
+        self.numbers.get(..self.count).unwrap_or_default()
+    }
+}
+
+impl FromIterator<f64> for Vector {
+    fn from_iter<I: IntoIterator<Item = f64>>(numbers: I) -> Self {
+        let mut vector = Self::default();
+        for number in numbers {
+            if let Some(kept) = vector.numbers.get_mut(vector.count) {
+                *kept = number;
+            }
+            vector.count += 1;
+        }
+        vector
+    }
+}
+
+impl Decode<'_> for Vector {
+    fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        (0..reader.array()?).map(|_| f64::read(reader)).collect()
+    }
+}
+
+impl Serialize for Vector {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        out.collect_seq(self.as_slice())
+    }
+}
+
+impl Encode for Vector {
+    fn write(&self, writer: &mut Writer<'_>) {
+        let numbers = self.as_slice();
+        writer.array(numbers.len());
+        for number in numbers {
+            writer.float(*number);
+        }
+    }
+}
+
+record! {
+    /// A coordinate, in seconds.
+    CoordinateRecord {
+        "Vec" vector: Vector,
+        "Error" error: f64,
+        "Adjustment" adjustment: f64,
+        "Height" height: f64,
+    }
+}
+
+record! {
+    /// Where a node is. There are no network segments, so that the name of one is always empty.
+    LocationRecord {
+        "Node" node: String,
+        "Segment" segment: String,
+        "Coord" coordinate: CoordinateRecord,
+    }
+}
+
+record! {
+    /// A datacenter with its servers.
+    DatacenterRecord {
+        "Datacenter" datacenter: String,
+        "AreaID" area: String,
+        "Coordinates" servers: Vec<LocationRecord>,
+    }
+}
+
+record! {
+    /// Says where a node is.
+    CoordinateUpdate<'a> {
+        "Coord" coordinate: Option<CoordinateRecord>,
+        "Datacenter" datacenter: Text<'a>,
+        "Node" node: Text<'a>,
+        "Segment" segment: Text<'a>,
+        "Token" token: Text<'a>,
+    }
+}
+
+impl From<&Coordinate> for CoordinateRecord {
+    fn from(coordinate: &Coordinate) -> Self {
+        Self {
+            adjustment: coordinate.adjustment,
+            error: coordinate.error,
+            height: coordinate.height,
+            vector: coordinate.vector.into_iter().collect(),
+        }
+    }
+}
+
+impl LocationRecord {
+    /// Where the node of this name is.
+    pub(crate) fn new(node: &str, coordinate: &Coordinate) -> Self {
+        Self {
+            coordinate: coordinate.into(),
+            node: node.into(),
+            segment: String::new(),
+        }
+    }
+}
+
+/// Characters of a network segment that an error shows.
+const SHOWN_MAX: usize = 64;
+
+/// Refusal of a coordinate. Nothing was changed, and the same is refused again.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum LocationError {
+    /// It names no node.
+    #[error("Must provide node")]
+    NoNode,
+    /// No node can have that name.
+    #[error(transparent)]
+    Name(#[from] NameError),
+    /// There are no network segments.
+    #[error("field Segment: {segment:?}, but there are no network segments")]
+    Segment {
+        /// Its first characters.
+        segment: String,
+    },
+    /// There is no coordinate.
+    #[error("field Coord: it is missing")]
+    NoCoordinate,
+    /// Its numbers are invalid.
+    #[error(transparent)]
+    Coordinate(#[from] CoordinateError),
+    /// No datacenter can have that name.
+    #[error("No path to datacenter")]
+    NoPathToDatacenter,
+}
+
+impl CoordinateUpdate<'_> {
+    /// Reads the body of `/v1/coordinate/update`.
+    pub(crate) fn from_fields(fields: &mut Fields<'_>) -> Self {
+        Self {
+            datacenter: fields.get("Datacenter"),
+            node: fields.get("Node"),
+            segment: fields.get("Segment"),
+            coordinate: fields.object("Coord", |fields| CoordinateRecord {
+                vector: fields.get::<Vec<_>>("Vec").into_iter().collect(),
+                error: fields.get("Error"),
+                adjustment: fields.get("Adjustment"),
+                height: fields.get("Height"),
+            }),
+            ..Self::default()
+        }
+    }
+
+    /// Gives the location, and the datacenter if one is named.
+    pub(crate) fn validate(self) -> Result<(Option<Datacenter>, Location), LocationError> {
+        let datacenter =
+            parse_filled(&self.datacenter).map_err(|_| LocationError::NoPathToDatacenter)?;
+        let node = parse_filled(&self.node)?.ok_or(LocationError::NoNode)?;
+        if !self.segment.is_empty() {
+            let segment = self.segment.chars().take(SHOWN_MAX).collect();
+            return Err(LocationError::Segment { segment });
+        }
+        let it = self.coordinate.ok_or(LocationError::NoCoordinate)?;
+        let coordinate = Coordinate::new(it.vector.as_slice(), it.error, it.adjustment, it.height)?;
+        Ok((datacenter, Location { node, coordinate }))
+    }
+}
+
 #[cfg(test)]
 mod tests;

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use crate::api::draft::warn_of_names;
 use crate::api::method::Write;
 use crate::api::server::Server;
 use crate::api::wire::{
@@ -11,8 +10,8 @@ use crate::api::wire::{
 use crate::api::{MethodError, Resource, Right};
 use crate::clock;
 use crate::store::State;
-use crate::store::catalog::{Deregistration, NodeEntry, Operation, Refusal, Registration};
-use crate::types::{NodeId, NodeName, RequestContext, ServiceId};
+use crate::store::catalog::{Catalog, Deregistration, NodeEntry, Operation, Refusal, Registration};
+use crate::types::{NodeId, NodeName, RequestContext, ServiceId, is_dns_label};
 
 /// Longest wait until the pool knows whether a node has taken the place of another one.
 const SETTLED: Duration = Duration::from_millis(1_500);
@@ -48,8 +47,7 @@ impl Write for Register {
             .service
             .as_ref()
             .is_some_and(NodeService::is_in_mesh);
-        let draft = request.into_draft().map_err(MethodError::invalid)?;
-        let (_, registration) = draft.validate().map_err(MethodError::invalid)?;
+        let (_, registration) = request.validate().map_err(MethodError::invalid)?;
         Ok(Self {
             by_agent: true,
             in_mesh,
@@ -118,11 +116,7 @@ impl Write for Deregister {
     type Reply = ();
 
     fn new(own: OwnDeregisterRequest<'_>) -> Result<Self, MethodError> {
-        let (_, what) = own
-            .request
-            .into_draft()
-            .validate()
-            .map_err(MethodError::invalid)?;
+        let (_, what) = own.request.validate().map_err(MethodError::invalid)?;
         Ok(Self {
             what,
             machine: own.node_id.parse().ok(),
@@ -239,6 +233,27 @@ async fn claim(
         return Err(MethodError::Refused(refusal.into()));
     }
     Ok(id.map(|id| Operation::Own(node.clone(), id)))
+}
+
+/// Says in the log which names of a registration clients will have trouble with; once for each
+/// name, not at every write: only what `known`, the catalog so far, does not have.
+fn warn_of_names(registration: &Registration, known: &Catalog) {
+    let node = &registration.node.name;
+    if known.node(node).is_none() && !node.as_str().split('.').all(is_dns_label) {
+        tracing::warn!(
+            %node,
+            "node name is hard to ask for over DNS: use a-z, 0-9, - and ."
+        );
+    }
+    if let Some(service) = &registration.service
+        && known.service(&service.name).is_none()
+        && !is_dns_label(service.name.as_str())
+    {
+        tracing::warn!(
+            service = %service.name,
+            "service name is hard to ask for over DNS: use a-z, 0-9 and -"
+        );
+    }
 }
 
 #[cfg(test)]

@@ -4,16 +4,17 @@
 //! follows the space. The text has no line break of its own, so that the lines after a damaged one
 //! are found again.
 
+use std::fmt::Display;
+use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
+use crate::document::{self, Dialect, Fields, Problem, Value};
 use crate::health::Report;
 use crate::types::{CheckId, Service, ServiceId};
 
 use super::super::definition::CheckDefinition;
-use super::shape::{CheckShape, ServiceShape, ShapeError};
+use super::shape::{self, Object};
 
 /// One entry that is kept, or is no longer.
 #[derive(Clone, Debug, PartialEq)]
@@ -40,52 +41,34 @@ pub(in crate::local) struct SavedHealth {
     pub(in crate::local) until: Option<Duration>,
 }
 
-/// Why a line is none.
+/// A line of the journal is damaged.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::local) enum LineError {
     #[error("it does not say what the file is")]
     Header,
+    #[error("it is no list of known records")]
+    Unknown,
     #[error("its checksum is not that of its text")]
     Checksum,
     #[error("it is not understood: {0}")]
     Json(#[from] serde_json::Error),
     #[error("it has a value that cannot be: {0}")]
-    Value(#[from] ShapeError),
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "one at a time, on its way to or from a line"
-)]
-enum Shape {
-    Service(ServiceShape),
-    Check {
-        id: String,
-        #[serde(flatten)]
-        check: CheckShape,
-    },
-    NoService(String),
-    NoCheck(String),
-    State {
-        id: String,
-        status: String,
-        output: String,
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        until: Option<Duration>,
-    },
-    NoState(String),
+    Value(#[from] Problem),
 }
 
 /// Appends the line of `records`.
-pub(super) fn write(records: &[Record], line: &mut Vec<u8>) -> Result<(), LineError> {
-    let shapes: Vec<_> = records.iter().map(Shape::new).collect();
-    let text = serde_json::to_vec(&shapes)?;
+pub(super) fn write(records: &[Record], line: &mut Vec<u8>) {
+    let mut text = Vec::with_capacity(512);
+    text.push(b'[');
+    for record in records {
+        Object::write(&mut text, |out| record.write(out));
+        text.push(b',');
+    }
+    text.pop_if(|last| *last == b',');
+    text.push(b']');
     line.extend_from_slice(format!("{:08x} ", crc32c::crc32c(&text)).as_bytes());
     line.extend_from_slice(&text);
     line.push(b'\n');
-    Ok(())
 }
 
 /// Reads a line, without its end.
@@ -97,54 +80,64 @@ pub(super) fn read(line: &[u8]) -> Result<Vec<Record>, LineError> {
     if sum != Some(crc32c::crc32c(text)) {
         return Err(LineError::Checksum);
     }
-    let shapes: Vec<Shape> = serde_json::from_slice(text)?;
-    let records = shapes.into_iter().map(Shape::validate);
-    Ok(records.collect::<Result<_, _>>()?)
+    let Value::List(items) = document::json::parse(text, usize::MAX)?.value else {
+        return Err(LineError::Unknown);
+    };
+    let records = items.into_iter().map(|item| {
+        let read = document::read(item, Dialect::Journal, Record::read);
+        let (record, _) = read.map_err(|mut problems| problems.remove(0))?;
+        record.ok_or(LineError::Unknown)
+    });
+    records.collect()
 }
 
-impl Shape {
-    fn new(record: &Record) -> Self {
-        match record {
-            Record::Service(service) => Self::Service(ServiceShape::new(service)),
-            Record::Check(id, check) => Self::Check {
-                id: id.to_string(),
-                check: CheckShape::new(check),
-            },
-            Record::NoService(id) => Self::NoService(id.to_string()),
-            Record::NoCheck(id) => Self::NoCheck(id.to_string()),
-            Record::State(id, known) => Self::State {
-                id: id.to_string(),
-                status: known.report.status.to_string(),
-                output: known.report.output.to_string(),
-                until: known.until,
-            },
-            Record::NoState(id) => Self::NoState(id.to_string()),
+impl Record {
+    fn write(&self, out: &mut Object<'_>) {
+        match self {
+            Self::Service(it) => {
+                Object::write(out.key("service"), |out| shape::write_service(it, out));
+            }
+            Self::Check(id, it) => {
+                Object::write(out.key("check"), |out| shape::write_check(id, it, out));
+            }
+            Self::State(id, health) => Object::write(out.key("state"), |out| {
+                out.required("id", id.as_str());
+                out.required("status", health.report.status.as_str());
+                out.required("output", &health.report.output);
+                out.optional("until", &health.until);
+            }),
+            Self::NoService(id) => out.required("no_service", id.as_str()),
+            Self::NoCheck(id) => out.required("no_check", id.as_str()),
+            Self::NoState(id) => out.required("no_state", id.as_str()),
         }
     }
 
-    fn validate(self) -> Result<Record, ShapeError> {
-        let check_id = |id: String| id.parse().map_err(|error| ShapeError::new(&error));
-        Ok(match self {
-            Self::Service(service) => Record::Service(Arc::new(service.validate()?)),
-            Self::Check { id, check } => Record::Check(check_id(id)?, Arc::new(check.validate()?)),
-            Self::NoService(id) => {
-                Record::NoService(id.parse().map_err(|error| ShapeError::new(&error))?)
-            }
-            Self::NoCheck(id) => Record::NoCheck(check_id(id)?),
-            Self::State {
-                id,
-                status,
-                output,
-                until,
-            } => {
-                let status = status.parse().map_err(|error| ShapeError::new(&error))?;
-                let output = output.into();
-                let report = Report { status, output };
-                Record::State(check_id(id)?, SavedHealth { report, until })
-            }
-            Self::NoState(id) => Record::NoState(check_id(id)?),
-        })
+    fn read(fields: &mut Fields<'_>) -> Option<Self> {
+        if let Some(mut field) = fields.take("service") {
+            let service = field.object(shape::read_service)?;
+            return Some(Self::Service(field.accept(service)?.into()));
+        }
+        if let Some(mut field) = fields.take("check") {
+            let check = field.object(shape::read_check)?;
+            let (id, check) = field.accept(check)?;
+            return Some(Self::Check(id, check.into()));
+        }
+        let state = fields.object("state", |fields| {
+            let (id, status) = (parsed(fields, "id")?, parsed(fields, "status")?);
+            let output = fields.get::<String>("output").into();
+            let (report, until) = (Report { status, output }, fields.get("until"));
+            Some(Self::State(id, SavedHealth { report, until }))
+        });
+        state
+            .flatten()
+            .or_else(|| parsed(fields, "no_service").map(Self::NoService))
+            .or_else(|| parsed(fields, "no_check").map(Self::NoCheck))
+            .or_else(|| parsed(fields, "no_state").map(Self::NoState))
     }
+}
+
+fn parsed<T: FromStr<Err: Display>>(fields: &mut Fields<'_>, name: &'static str) -> Option<T> {
+    fields.take(name)?.parse("a string", str::parse)
 }
 
 #[cfg(test)]

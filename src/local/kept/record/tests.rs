@@ -90,7 +90,7 @@ fn services() -> impl Strategy<Value = Service> {
 
 fn round_trip(records: &[Record]) -> Vec<Record> {
     let mut line = Vec::new();
-    write(records, &mut line).unwrap();
+    write(records, &mut line);
     assert_eq!(line.pop(), Some(b'\n'));
     assert!(!line.contains(&b'\n'), "a line has no line break within");
     read(&line).unwrap()
@@ -128,7 +128,7 @@ proptest! {
     fn a_changed_octet_is_noticed(check in checks(), place in any::<prop::sample::Index>(), bit in 0..8_u32) {
         let records = [Record::Check("c".parse().unwrap(), Arc::new(check))];
         let mut line = Vec::new();
-        write(&records, &mut line).unwrap();
+        write(&records, &mut line);
         line.pop();
         let place = place.index(line.len());
         line[place] ^= 1_u8 << bit;
@@ -145,4 +145,13 @@ fn maintenance_is_read_back() {
     });
     let records = [Record::Check("_node_maintenance".parse().unwrap(), check)];
     assert_eq!(round_trip(&records), records);
+}
+
+#[test]
+fn the_lines_of_an_earlier_release_are_read_and_written_alike() {
+    for line in include_str!("../../../../tests/vectors/journal.txt").lines() {
+        let mut written = Vec::new();
+        write(&read(line.as_bytes()).unwrap(), &mut written);
+        assert_eq!(str::from_utf8(&written).unwrap().trim_end(), line);
+    }
 }

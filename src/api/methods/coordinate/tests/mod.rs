@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::api::methods::fixture::{Fixture, read, recorded, written};
-use crate::api::wire::{CoordinateRecord, Encode, LocationsReply, Text};
+use crate::api::wire::LocationsReply;
 use crate::rpc::Fault;
 use crate::store::catalog::{Operation, Registration};
 use crate::store::coordinate::Location;
@@ -306,3 +306,5 @@ fn servers_are_listed_by_datacenter_without_it_in_their_names() {
         expected.map(|(name, nodes)| (name, nodes.to_owned()))
     );
 }
+
+mod records;

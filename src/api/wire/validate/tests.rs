@@ -1,21 +1,22 @@
-//! What drafts become: defaults, types of checks, and what is wrong with them.
+//! Validation of registrations: defaults, types of checks, and what is wrong with them.
 
 use super::*;
+use crate::api::wire::{self, HealthCheckDefinition};
 
-fn draft() -> RegistrationDraft {
-    RegistrationDraft {
+fn draft() -> RegisterRequest<'static> {
+    RegisterRequest {
         node: "n1".into(),
         address: "10.0.0.1".into(),
-        ..RegistrationDraft::default()
+        ..RegisterRequest::default()
     }
 }
 
-fn checked(draft: RegistrationDraft) -> Registration {
+fn checked(draft: RegisterRequest<'_>) -> Registration {
     draft.validate().unwrap().1
 }
 
-fn service(draft: ServiceDraft) -> Result<Service, RegisterError> {
-    let registration = RegistrationDraft {
+fn service(draft: NodeService<'_>) -> Result<Service, RegisterError> {
+    let registration = RegisterRequest {
         service: Some(draft),
         ..self::draft()
     };
@@ -23,33 +24,33 @@ fn service(draft: ServiceDraft) -> Result<Service, RegisterError> {
     Ok(registration.service.unwrap())
 }
 
-fn check(draft: CheckDraft) -> Result<Check, RegisterError> {
-    let registration = RegistrationDraft {
-        checks: vec![draft],
+fn check(draft: HealthCheck<'_>) -> Result<Check, RegisterError> {
+    let registration = RegisterRequest {
+        checks: Some(vec![draft]),
         ..self::draft()
     };
     let (_, mut registration) = registration.validate()?;
     Ok(registration.checks.remove(0))
 }
 
-fn named(name: &str) -> ServiceDraft {
-    ServiceDraft {
-        name: name.into(),
-        ..ServiceDraft::default()
+fn named(name: &str) -> NodeService<'static> {
+    NodeService {
+        service: name.to_owned().into(),
+        ..NodeService::default()
     }
 }
 
 #[test]
 fn an_empty_datacenter_is_the_local_one_and_an_empty_id_is_none() {
-    let empty = RegistrationDraft {
-        datacenter: Some(String::new()),
-        id: Some(String::new()),
+    let empty = RegisterRequest {
+        datacenter: "".into(),
+        id: "".into(),
         ..draft()
     };
     let (datacenter, registration) = empty.validate().unwrap();
     assert_eq!((datacenter, registration.node.id), (None, None));
-    let named = RegistrationDraft {
-        datacenter: Some("dc2".into()),
+    let named = RegisterRequest {
+        datacenter: "dc2".into(),
         ..draft()
     };
     let (datacenter, _) = named.validate().unwrap();
@@ -58,8 +59,8 @@ fn an_empty_datacenter_is_the_local_one_and_an_empty_id_is_none() {
 
 #[test]
 fn a_datacenter_that_cannot_exist_is_one_without_a_path() {
-    let wrong = RegistrationDraft {
-        datacenter: Some("no such name".into()),
+    let wrong = RegisterRequest {
+        datacenter: "no such name".into(),
         ..draft()
     };
     let error = wrong.validate().unwrap_err();
@@ -68,13 +69,13 @@ fn a_datacenter_that_cannot_exist_is_one_without_a_path() {
 
 #[test]
 fn a_node_that_is_left_as_it_is_needs_no_address() {
-    let nowhere = RegistrationDraft {
-        address: String::new(),
+    let nowhere = RegisterRequest {
+        address: "".into(),
         ..draft()
     };
     let error = nowhere.clone().validate().unwrap_err();
     assert_eq!(error, RegisterError::NoAddress);
-    let registration = checked(RegistrationDraft {
+    let registration = checked(RegisterRequest {
         skip_node_update: true,
         ..nowhere
     });
@@ -85,14 +86,14 @@ fn a_node_that_is_left_as_it_is_needs_no_address() {
 #[test]
 fn a_service_without_an_id_has_its_name_as_one() {
     assert_eq!(service(named("web")).unwrap().id.as_str(), "web");
-    let own = ServiceDraft {
+    let own = NodeService {
         id: "web-1".into(),
         ..named("web")
     };
     assert_eq!(service(own).unwrap().id.as_str(), "web-1");
-    let nameless = ServiceDraft {
+    let nameless = NodeService {
         id: "web-1".into(),
-        ..ServiceDraft::default()
+        ..NodeService::default()
     };
     let error = service(nameless).unwrap_err();
     assert_eq!(error, RegisterError::NoServiceName);
@@ -100,8 +101,9 @@ fn a_service_without_an_id_has_its_name_as_one() {
 
 #[test]
 fn weights_that_are_not_set_are_one_and_wrong_ones_are_refused() {
-    let weigh = |weights| {
-        service(ServiceDraft {
+    let weigh = |weights: Option<(i64, i64)>| {
+        let weights = weights.map(|(passing, warning)| wire::Weights { passing, warning });
+        service(NodeService {
             weights,
             ..named("web")
         })
@@ -122,7 +124,7 @@ fn weights_that_are_not_set_are_one_and_wrong_ones_are_refused() {
 #[test]
 fn an_address_that_is_nowhere_is_refused() {
     for address in ["0.0.0.0", "::"] {
-        let error = service(ServiceDraft {
+        let error = service(NodeService {
             address: address.into(),
             ..named("web")
         });
@@ -132,24 +134,24 @@ fn an_address_that_is_nowhere_is_refused() {
 
 #[test]
 fn a_check_is_critical_until_it_is_told_otherwise_and_of_no_other_node() {
-    let draft = CheckDraft {
+    let draft = HealthCheck {
         name: "c".into(),
         node: "N1".into(),
-        ..CheckDraft::default()
+        ..HealthCheck::default()
     };
     let made = check(draft.clone()).unwrap();
     assert_eq!((made.id.as_str(), made.status), ("c", Status::Critical));
-    let warning = CheckDraft {
+    let warning = HealthCheck {
         status: "warning".into(),
         ..draft.clone()
     };
     assert_eq!(check(warning).unwrap().status, Status::Warning);
-    let unknown = CheckDraft {
+    let unknown = HealthCheck {
         status: "Passing".into(),
         ..draft.clone()
     };
     assert!(matches!(check(unknown), Err(RegisterError::Status(_))));
-    let other = CheckDraft {
+    let other = HealthCheck {
         node: "n2".into(),
         ..draft
     };
@@ -159,26 +161,26 @@ fn a_check_is_critical_until_it_is_told_otherwise_and_of_no_other_node() {
 
 #[test]
 fn a_type_that_is_told_goes_before_what_the_definition_says() {
-    let http = CheckDefinition {
+    let http = HealthCheckDefinition {
         http: "http://h/".into(),
-        ..CheckDefinition::default()
+        ..HealthCheckDefinition::default()
     };
-    let tcp = CheckDefinition {
+    let tcp = HealthCheckDefinition {
         tcp: "h:1".into(),
-        ..CheckDefinition::default()
+        ..HealthCheckDefinition::default()
     };
     for (told, definition, expected) in [
-        (None, CheckDefinition::default(), CheckType::Unknown),
+        (None, HealthCheckDefinition::default(), CheckType::Unknown),
         (None, http.clone(), CheckType::Http),
         (None, tcp, CheckType::Tcp),
         (Some(CheckType::Ttl), http, CheckType::Ttl),
     ] {
-        let is_defined = definition != CheckDefinition::default();
-        let made = check(CheckDraft {
+        let is_defined = definition != HealthCheckDefinition::default();
+        let made = check(HealthCheck {
             name: "c".into(),
-            check_type: told,
+            check_type: told.unwrap_or_default().as_str().into(),
             definition,
-            ..CheckDraft::default()
+            ..HealthCheck::default()
         });
         let made = made.unwrap();
         assert_eq!(made.check_type, expected);
@@ -188,16 +190,16 @@ fn a_type_that_is_told_goes_before_what_the_definition_says() {
 
 #[test]
 fn a_removal_names_a_service_before_a_check_and_a_node_at_last() {
-    let draft = |service: &str, check: &str| DeregistrationDraft {
+    let draft = |service: &'static str, check: &'static str| DeregisterRequest {
         node: "n1".into(),
         service_id: service.into(),
         check_id: check.into(),
-        ..DeregistrationDraft::default()
+        ..DeregisterRequest::default()
     };
     let removed = |service, check| draft(service, check).validate().unwrap().1;
     assert!(matches!(removed("s", "c"), Deregistration::Service(..)));
     assert!(matches!(removed("", "c"), Deregistration::Check(..)));
     assert!(matches!(removed("", ""), Deregistration::Node(_)));
-    let nameless = DeregistrationDraft::default().validate();
+    let nameless = DeregisterRequest::default().validate();
     assert_eq!(nameless.unwrap_err(), RegisterError::NoNode);
 }

@@ -1,16 +1,18 @@
 //! Gathers the coordinates of nodes and writes them together: each agent sends its own every few
 //! seconds, and a command for each would fill the log with them.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
 use rand::RngExt;
+use tokio::sync::Notify;
 
-use super::methods::coordinate::Update;
-use super::pending::PendingLocations;
-use super::server::Server;
-use super::{Api, MethodError};
+use super::Update;
+use crate::api::server::Server;
+use crate::api::{Api, MethodError, ProposeError};
 use crate::clock;
 use crate::gossip::pool::Pool;
 use crate::metrics::Metrics;
@@ -18,8 +20,6 @@ use crate::store::coordinate::Location;
 use crate::task::Tasks;
 use crate::types::{Coordinate, NodeName, RequestContext};
 
-/// Least time between two writes of coordinates; what comes in between waits.
-pub const LOCATIONS_PERIOD: Duration = Duration::from_secs(5);
 /// Least time between two coordinates of one agent.
 const REPORT_INTERVAL: Duration = Duration::from_secs(15);
 /// A coordinate that has moved less than this since its last report has settled.
@@ -31,6 +31,9 @@ const SKIPS_MAX: u32 = 3;
 const REPORTS_PER_SECOND: u64 = 64;
 
 impl Api {
+    /// Least time between two writes of coordinates; what comes in between waits.
+    pub const LOCATIONS_PERIOD: Duration = Duration::from_secs(5);
+
     /// Starts to write the coordinates that agents report: the first one at once, then
     /// all that have gathered once in every `period`.
     pub fn write_locations(&self, period: Duration, metrics: &Metrics, tasks: &Tasks) {
@@ -135,14 +138,69 @@ async fn flush(server: &Server) -> Result<(), MethodError> {
         }
     }
 }
+
+/// Nodes whose coordinates may wait.
+const NODES_MAX: usize = 16_384;
+
+/// Coordinates in one command: bounds its size in the log.
+const COMMAND_MAX: usize = 512;
+
+/// Coordinates that wait to be written: the newest one of each node.
+#[derive(Debug, Default)]
+pub(in crate::api) struct PendingLocations {
+    newest: Mutex<BTreeMap<NodeName, Coordinate>>,
+    filled: Notify,
+}
+
+impl PendingLocations {
+    /// Keeps the newest coordinate of a node.
+    ///
+    /// # Errors
+    /// Too many wait; nothing changed.
+    pub(super) fn put(&self, location: Location) -> Result<(), ProposeError> {
+        let mut newest = self.lock();
+        let full = newest.len() >= NODES_MAX;
+        match newest.entry(location.node) {
+            Entry::Vacant(_) if full => return Err(ProposeError::Busy { limit: NODES_MAX }),
+            Entry::Vacant(entry) => drop(entry.insert(location.coordinate)),
+            Entry::Occupied(mut entry) => drop(entry.insert(location.coordinate)),
+        }
+        self.filled.notify_one();
+        Ok(())
+    }
+
+    /// Takes up to [`COMMAND_MAX`] of them, in the order of names.
+    fn take(&self) -> Vec<Location> {
+        let mut newest = self.lock();
+        let taken = std::iter::from_fn(|| newest.pop_first());
+        let locations = taken.map(|(node, coordinate)| Location { node, coordinate });
+        locations.take(COMMAND_MAX).collect()
+    }
+
+    /// Takes back what could not be written, unless there is something newer.
+    fn give_back(&self, locations: Vec<Location>) {
+        let mut newest = self.lock();
+        for Location { node, coordinate } in locations {
+            newest.entry(node).or_insert(coordinate);
+        }
+    }
+
+    fn len(&self) -> usize {
+        self.lock().len()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeName, Coordinate>> {
+        self.newest.lock().expect("no holder of this lock panics")
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
     use crate::api::Config;
-    use crate::api::ProposeError;
-    use crate::api::pending::{COMMAND_MAX, NODES_MAX};
+
     use crate::raft;
     use crate::store::catalog::Operation;
     use crate::store::catalog::Registration;

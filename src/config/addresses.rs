@@ -1,0 +1,142 @@
+//! Reads ports, addresses and agents to join. Addresses may be templates.
+
+use std::borrow::Cow;
+use std::net::IpAddr;
+
+use super::{interfaces, template};
+use crate::document::keys::{Key, key_with};
+use crate::document::{Field, from_field};
+use crate::gossip::pool::Target;
+
+from_field! {
+    IpAddr => |field| field.filled()?.parse("an IP address as a string", read_ip),
+}
+
+/// Declares the key of a port that -1 turns off.
+pub(super) fn port(name: &'static str) -> Key<Option<u16>> {
+    key_with(name, |it| {
+        Some(it.integer::<i32>(-1..=65_535)?.try_into().ok())
+    })
+}
+
+/// Reads IP addresses with blanks between them; an empty list counts as missing.
+pub(super) fn ip_list(field: &mut Field<'_>) -> Option<Vec<IpAddr>> {
+    let wanted = "IP addresses as a string, with blanks between them";
+    let list = field.parse(wanted, |text| match text.strip_prefix("unix://") {
+        Some(path) => Err(format!("Unix socket {path:?} is not supported yet")),
+        None => expand(text)?.split_whitespace().map(read_ip).collect(),
+    });
+    list.filter(|list: &Vec<_>| !list.is_empty())
+}
+
+/// Reads a list of agents to join.
+pub(super) fn targets(field: &mut Field<'_>) -> Option<Vec<Target>> {
+    let wanted = "a name or address with an optional port as a string";
+    Some(field.list(|it| it.parse(wanted, read_targets))?.concat())
+}
+
+fn read_targets(text: &str) -> Result<Vec<Target>, String> {
+    let mut words = text.split_whitespace();
+    if words.any(|word| word.starts_with("provider=")) {
+        return Err(format!(
+            "cloud auto-join is not supported ({text:?}): name agents or addresses"
+        ));
+    }
+    let valid = |target: &str| validate_target(target).map(|()| target.to_owned());
+    match expand(text)? {
+        Cow::Borrowed(plain) => Ok(vec![valid(plain)?]),
+        Cow::Owned(chosen) => chosen.split_whitespace().map(valid).collect(),
+    }
+}
+
+fn read_ip(text: &str) -> Result<IpAddr, String> {
+    let text = &expand(text)?;
+    let bare = text
+        .strip_prefix('[')
+        .and_then(|rest| rest.strip_suffix(']'));
+    bare.unwrap_or(text)
+        .parse()
+        .map_err(|_| format!("{text:?} is not an IP address"))
+}
+
+/// `text` with the addresses that its templates choose on this machine.
+fn expand(text: &str) -> Result<Cow<'_, str>, String> {
+    if text.contains("{{") {
+        let expanded = template::expand(text, &interfaces::all())?;
+        return Ok(Cow::Owned(expanded.trim().to_owned()));
+    }
+    Ok(Cow::Borrowed(text))
+}
+
+/// Longest name of a host, in octets (RFC 1035 §2.3.4).
+const HOST_OCTETS_MAX: usize = 253;
+
+fn validate_target(target: &str) -> Result<(), String> {
+    let refuse = |reason: &str| Err(format!("{target:?} is nobody to join: {reason}"));
+    if target.parse::<IpAddr>().is_ok() {
+        return Ok(());
+    }
+    let port = if let Some(rest) = target.strip_prefix('[') {
+        match rest.split_once(']') {
+            Some((host, port)) if host.parse::<IpAddr>().is_ok() => port,
+            _ => return refuse("[ ] hold no IP address"),
+        }
+    } else {
+        let (host, port) = target.split_at(target.find(':').unwrap_or(target.len()));
+        if !is_host(host) {
+            return refuse("expected a name or address, and perhaps a port");
+        }
+        port
+    };
+    let number = port.strip_prefix(':').and_then(|port| port.parse().ok());
+    match number {
+        Some(1_u16..) => Ok(()),
+        None if port.is_empty() => Ok(()),
+        _ => refuse("its port is not a number from 1 to 65535"),
+    }
+}
+
+fn is_host(text: &str) -> bool {
+    let fits = |octet: u8| octet.is_ascii_alphanumeric() || b"-_.".contains(&octet);
+    (1..=HOST_OCTETS_MAX).contains(&text.len()) && text.bytes().all(fits)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn targets_are_names_and_addresses_with_or_without_a_port() {
+        for target in [
+            "10.0.0.1",
+            "10.0.0.1:8301",
+            "::1",
+            "[::1]",
+            "[fd00::1]:8301",
+            "agent",
+            "agent-1.example.com.:1",
+            "_x.y:65535",
+        ] {
+            assert_eq!(validate_target(target), Ok(()), "{target}");
+        }
+        for target in [
+            "",
+            ":8301",
+            "a b",
+            "a:",
+            "a:0",
+            "a:65536",
+            "a:x",
+            "[::1",
+            "[::1]8301",
+            "[a]:1",
+            "[::1]:0",
+            "::1:",
+            "http://a",
+            "a/b",
+        ] {
+            assert!(validate_target(target).is_err(), "{target}");
+        }
+        assert!(validate_target(&"a".repeat(254)).is_err());
+    }
+}

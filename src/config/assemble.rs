@@ -1,0 +1,118 @@
+//! Hands the keys of a merged tree to the parts, and validates what takes more than one key.
+
+use super::error::ConfigError;
+use super::identity::{Host, Identity};
+use super::warnings::warnings;
+use super::written::KeyValues;
+use super::{Config, Flags, later};
+use crate::dns;
+use crate::document::keys::{Keys as _, Setter, Source};
+use crate::document::{self, Dialect, Node, Problem};
+use crate::tls::{self, Tls, TlsConfig, TlsError};
+
+/// The validated values of all keys, in the order in which defaults depend on them.
+pub(super) struct Values {
+    host: Setter<Host>,
+    identity: Setter<Identity>,
+    parts: Setter<Config>,
+    reloaded: Vec<&'static str>,
+}
+
+/// Reads all keys of `tree`, or gives every mistake in it.
+pub(super) fn read(tree: &Node) -> Result<Values, Vec<Problem>> {
+    let read = document::read(tree.clone(), Dialect::File, |fields| {
+        later::take(fields);
+        // `load` makes `ui` of this key before it lays files over each other.
+        fields.section("ui_config").get::<bool>("enabled");
+        let mut source = Source {
+            fields,
+            is_wan: false,
+            reloaded: Vec::new(),
+        };
+        Values {
+            host: Host::read(&mut source),
+            identity: Identity::read(&mut source),
+            parts: Config::read(&mut source),
+            reloaded: source.reloaded,
+        }
+    });
+    read.map(|(values, _)| values)
+}
+
+/// Makes the configuration of `tree`, about whose files there were the warnings `found`.
+pub(super) fn assemble(
+    tree: &Node,
+    found: &[Problem],
+    flags: &Flags,
+) -> Result<Config, ConfigError> {
+    let values = read(tree).map_err(ConfigError::Values)?;
+    let mut host = Host::default();
+    (values.host)(&mut host);
+    let mut identity = host.identity(flags.development)?;
+    (values.identity)(&mut identity);
+    identity.validate(&host, tree)?;
+    let mut config = Config::new(&host, &identity);
+    (values.parts)(&mut config);
+
+    config.answers.own_networks = Config::own_networks();
+    validate_domains(&config.answers)?;
+    dns::Settings::new(config.answers.clone())?;
+
+    let certificates = certificates(&config, tree)?;
+    if let Some(rpc) = &mut config.rpc {
+        rpc.tls = certificates.clone().filter(|_| config.tls.serves());
+        rpc.tls_only = config.tls.verify_incoming;
+    }
+    config.calls.source = Some(host.bind).filter(|bind| !bind.is_unspecified());
+    config.calls.tls = certificates.filter(|_| config.tls.verifies_servers());
+    config.raft.tls.clone_from(&config.calls.tls);
+
+    config.flags = flags.clone();
+    config.written = KeyValues::of(tree, &values.reloaded);
+    config.warnings = warnings(found, tree, &config);
+    Ok(config)
+}
+
+/// Reads the files of TLS, if there are any.
+fn certificates(config: &Config, tree: &Node) -> Result<Option<Tls>, ConfigError> {
+    let (mut settings, identity) = (config.tls.clone(), &config.identity);
+    // A client agent takes no connections in.
+    settings.verify_incoming &= identity.server;
+    if settings == TlsConfig::default() {
+        return Ok(None);
+    }
+    let server_name = format!("server.{}.{}", identity.datacenter, config.answers.domain);
+    match Tls::load(&settings, &server_name) {
+        Err(TlsError::Lacking { setting, lacking }) => {
+            let key = tls::spelling(tree, setting);
+            Err(tree.problem(&key, &format!("needs {lacking}")).into())
+        }
+        loaded => Ok(Some(loaded?)),
+    }
+}
+
+/// Refuses domains that hide something else: reverse names, or each other.
+fn validate_domains(answers: &dns::Options) -> Result<(), ConfigError> {
+    // The default is the only one with a final dot.
+    let domain = answers.domain.trim_end_matches('.');
+    let alternative = answers.alt_domain.as_deref();
+    let given = [("domain", Some(domain)), ("alt_domain", alternative)];
+    let mut problems: Vec<Problem> = given
+        .into_iter()
+        .filter_map(|(key, domain)| Some((key, domain?)))
+        .filter(|(_, domain)| domain.rsplit('.').next() == Some("arpa"))
+        .map(|(key, domain)| {
+            let message = format!("domain {domain:?} is arpa or below it, where reverse names are");
+            Problem::about(key, message)
+        })
+        .collect();
+    if alternative == Some(domain) {
+        let message = format!("domain {domain:?} is what the key domain says already");
+        problems.push(Problem::about("alt_domain", message));
+    }
+    if problems.is_empty() {
+        Ok(())
+    } else {
+        Err(ConfigError::Values(problems))
+    }
+}

@@ -1,0 +1,220 @@
+//! The identity of an agent, and the addresses and ports from which those of its parts follow.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use super::addresses::{ip_list, port};
+use super::error::ConfigError;
+use super::{advertise, node_id};
+use crate::document::keys;
+use crate::document::{Node, Problem, from_field};
+use crate::types::{self, Datacenter, Meta, NodeId, NodeName};
+use crate::{dns, http, local, raft, rpc};
+
+keys! {
+    /// The keys that set no field of a part directly. A port of -1 is off; 0 lets the system choose.
+    pub(super) struct Host {
+        node: Option<NodeName> => key("node_name"),
+        node_id: Option<NodeId> => key("node_id"),
+        data_dir: Option<PathBuf> => key("data_dir"),
+        primary_datacenter: Option<Datacenter> => key("primary_datacenter"),
+        disable_keyring_file: bool => key("disable_keyring_file"),
+        bind: IpAddr = Ipv4Addr::UNSPECIFIED.into() => key("bind_addr"),
+        lan_bind: Option<IpAddr> => key("serf_lan"),
+        wan_bind: Option<IpAddr> => key("serf_wan"),
+        advertise: Option<IpAddr> => key("advertise_addr"),
+        advertise_wan: Option<IpAddr> => key("advertise_addr_wan"),
+        dns_addresses: Option<Vec<IpAddr>> => key_with("addresses.dns", |it| Some(ip_list(it))),
+        http_addresses: Option<Vec<IpAddr>> => key_with("addresses.http", |it| Some(ip_list(it))),
+        server_port: Option<u16> = Some(8300) => port("ports.server"),
+        /// Gossip within the datacenter cannot be off.
+        lan_port: u16 = 8301 => key("ports.serf_lan"),
+        wan_port: Option<u16> = Some(8302) => port("ports.serf_wan"),
+        http_port: Option<u16> = Some(8500) => port("ports.http"),
+        dns_port: Option<u16> = Some(8600) => port("ports.dns"),
+    }
+}
+
+keys! {
+    /// The identity of an agent. A reload changes only its metadata.
+    #[derive(Clone, Debug)]
+    pub struct Identity {
+        /// Name of its node (`node_name`). Default: the host's name.
+        node: NodeName = node => derived().shown_as("NodeName", text),
+        /// Id of its node (`node_id`). Default: the one in the file `node-id` of `data_dir`, else a
+        /// new one.
+        node_id: NodeId = id => derived().shown_as("NodeID", text),
+        /// Its datacenter.
+        datacenter: Datacenter = "dc1".parse().expect("the name is a label")
+            => key("datacenter").shown_as("Datacenter", text),
+        /// Metadata of its node.
+        meta: Meta
+            => key::<Meta>("node_meta").reloads().shown_as("NodeMeta", |it| it.iter().collect()),
+        /// Whether it is a server.
+        server: bool => key("server").shown("ServerMode"),
+        /// Whether it was told to elect itself (`bootstrap`, or `bootstrap_expect` of 1).
+        bootstrap: bool => key("bootstrap").shown("Bootstrap"),
+        /// Servers that found a cluster together, this one included (`bootstrap_expect` from 2 on);
+        /// 0 if it was not told to.
+        expect: u32 => integer("bootstrap_expect", 0..=u32::MAX.into()).shown("BootstrapExpect"),
+        /// Whether it runs in development mode (`-dev`).
+        development: bool => derived().shown("DevMode"),
+        /// Address of the servers' protocol for peers (`advertise_addr` and `ports.server`).
+        server_address: SocketAddr = SocketAddr::new(lan, host.server_port.unwrap_or(0))
+            => derived::<SocketAddr>().shown_as("ServerPort", |it| it.port().into()),
+        /// Address for gossip within the datacenter (`advertise_addr` and `ports.serf_lan`).
+        serf_lan: SocketAddr = SocketAddr::new(lan, host.lan_port)
+            => derived::<SocketAddr>().shown_as("AdvertiseAddrLAN", |it| text(&it.ip())),
+        /// Address for gossip between datacenters (`advertise_addr_wan` and `ports.serf_wan`);
+        /// `None` if it is off.
+        serf_wan: Option<SocketAddr> = host.wan_port.map(|port| SocketAddr::new(wan, port)),
+        /// Addresses that clients of HTTP and DNS use.
+        client: Vec<IpAddr> = vec![Ipv4Addr::LOCALHOST.into()]
+            => key_with("client_addr", ip_list).shown("ClientAddrs"),
+        /// The address that agents of other datacenters use (`advertise_addr_wan`). Default: the
+        /// one that those of its own use.
+        wan_address: IpAddr = wan => derived().shown("AdvertiseAddrWAN"),
+        /// Directory for what must survive (`data_dir`).
+        data_dir: Option<PathBuf> = host.data_dir.clone(),
+    }
+    fn new(host: &Host, node: NodeName, id: NodeId, lan: IpAddr, wan: IpAddr);
+}
+
+from_field! {
+    NodeName => |field| field.filled()?.parse("a node name as a string", str::parse),
+    NodeId => |field| field.filled()?.parse("a UUID as a string", str::parse),
+    Datacenter => |field| field.filled()?.parse("a datacenter name as a string", str::parse),
+    Meta => |field| {
+        let pairs = field.map(String::from_field)?;
+        field.accept(Self::validated(pairs))
+    },
+}
+
+impl Host {
+    /// Chooses name, id and addresses, and asks the machine for those that are not given.
+    pub(super) fn identity(&self, development: bool) -> Result<Identity, ConfigError> {
+        if self.data_dir.is_none() && !development {
+            return Err(ConfigError::NoDataDir);
+        }
+        let lan = advertise::choose(self.advertise, self.bind)?;
+        let wan = advertise::choose_wan(self.advertise_wan, lan)?;
+        let node = self.node.clone().map_or_else(host_name, Ok)?;
+        let id = match self.node_id {
+            Some(id) => id,
+            None => node_id::kept(self.data_dir.as_deref())?.unwrap_or_else(NodeId::random),
+        };
+        Ok(Identity {
+            development,
+            ..Identity::new(self, node, id, lan, wan)
+        })
+    }
+
+    /// Gives the defaults of DNS, unless it is off.
+    pub(super) fn dns(&self, identity: &Identity) -> Option<dns::Config> {
+        let addresses = self.dns_addresses.as_ref().unwrap_or(&identity.client);
+        Some(dns::Config {
+            addresses: addresses.clone(),
+            port: self.dns_port?,
+            ..dns::Config::default()
+        })
+    }
+
+    /// Gives the defaults of HTTP.
+    pub(super) fn http(&self, identity: &Identity) -> http::Config {
+        let addresses = self.http_addresses.as_ref().unwrap_or(&identity.client);
+        let at = |ip: &IpAddr| Some(SocketAddr::new(*ip, self.http_port?));
+        http::Config {
+            listen: addresses.iter().filter_map(at).collect(),
+            ..http::Config::default()
+        }
+    }
+
+    /// Gives the defaults of the agent RPC, which only a server serves.
+    pub(super) fn rpc(&self, identity: &Identity) -> Option<rpc::Config> {
+        let port = self.server_port.filter(|_| identity.server)?;
+        Some(rpc::Config::new(SocketAddr::new(self.bind, port)))
+    }
+}
+
+impl Identity {
+    /// Keeps the id of the node for later starts, where there is a `data_dir`.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn keep_node_id(&self) -> Result<(), node_id::NodeIdFileError> {
+        let data_dir = self.data_dir.as_deref();
+        data_dir.map_or(Ok(()), |data_dir| node_id::keep(data_dir, self.node_id))
+    }
+
+    /// Refuses keys that do not go together, and makes `bootstrap` of a `bootstrap_expect` of 1.
+    pub(super) fn validate(&mut self, host: &Host, tree: &Node) -> Result<(), Problem> {
+        const NO_SERVER: &str = "only a server founds a cluster: it needs -server";
+        let (expect, own) = (self.expect, &self.datacenter);
+        let refuse = |key, message: &str| Err(tree.problem(key, message));
+        if expect > 0 && self.bootstrap {
+            let text = format!("{expect} excludes bootstrap, which means that there are no others");
+            return refuse("bootstrap_expect", &text);
+        }
+        if expect > 0 && self.development {
+            let text =
+                format!("{expect} is not possible with -dev, where a server is always alone");
+            return refuse("bootstrap_expect", &text);
+        }
+        if expect > 0 && !self.server {
+            return refuse("bootstrap_expect", NO_SERVER);
+        }
+        if self.bootstrap && !self.server {
+            return refuse("bootstrap", NO_SERVER);
+        }
+        if self.server && host.server_port.is_none() {
+            let text = "agents find a server by this port, it cannot be off";
+            return refuse("ports.server", text);
+        }
+        // A primary datacenter matters only to ACLs, certificates and intentions, which herald lacks.
+        if host.primary_datacenter.as_ref().is_some_and(|it| it != own) {
+            let text = format!("is not supported yet, unless it is the agent's own, {own}");
+            return refuse("primary_datacenter", &text);
+        }
+        if expect == 1 {
+            (self.bootstrap, self.expect) = (true, 0);
+        }
+        Ok(())
+    }
+
+    /// Gives this node's entry in the catalog.
+    pub(super) fn entry(&self) -> types::Node {
+        let (lan, wan) = (self.serf_lan.ip(), self.wan_address);
+        local::node_entry(self.node_id, self.node.clone(), lan, wan, &self.meta)
+    }
+
+    /// Gives the directory for registrations and the log; development mode keeps them in memory.
+    pub(super) fn state_dir(&self) -> Option<PathBuf> {
+        self.data_dir.clone().filter(|_| !self.development)
+    }
+
+    /// Gives the defaults of Raft.
+    pub(super) fn raft(&self) -> raft::Config {
+        let (name, address) = (self.node.to_string(), self.server_address);
+        let directory = self.state_dir().as_deref().map(raft_directory);
+        raft::Config::new(self.node_id.into(), raft::Peer { name, address }, directory)
+    }
+}
+
+/// Gives the directory of the log of a server with this `data_dir`.
+pub(crate) fn raft_directory(data_dir: &Path) -> PathBuf {
+    data_dir.join("raft")
+}
+
+fn host_name() -> Result<NodeName, Problem> {
+    let advice = "name the node with -node";
+    let name = nix::unistd::gethostname().map_err(|error| {
+        Problem::about("node_name", format!("no host name ({error}): {advice}"))
+    })?;
+    let name = name.to_string_lossy().into_owned();
+    name.parse().map_err(|error| {
+        Problem::about(
+            "node_name",
+            format!("the host name {name:?} does not do ({error}): {advice}"),
+        )
+    })
+}
