@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use listenfd::ListenFd;
 
-/// Sockets that nobody has taken yet. Clones share them.
+/// Sockets that no listener has taken yet. Clones share them.
 #[derive(Clone, Default)]
 pub struct Sockets(Arc<Mutex<Vec<InheritedSocket>>>);
 
@@ -47,7 +47,7 @@ impl Sockets {
         Self(Arc::new(Mutex::new(sockets.collect())))
     }
 
-    /// Closes every socket that is not at one of these addresses, and says so: whoever handed it
+    /// Closes every socket that is not at one of these addresses, and says so: the process that handed it
     /// over has another address in mind than the configuration.
     pub fn keep(&self, datagrams: &[SocketAddr], listeners: &[SocketAddr]) {
         self.lock().retain(|handed| {

@@ -1,4 +1,4 @@
-//! Who is connected to a listener: bounds its connections in all, and for each client address, so
+//! Bounds the connections of a listener in all, and for each client address, so
 //! that one client cannot take the places of all others.
 
 use std::collections::HashMap;

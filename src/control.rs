@@ -39,10 +39,10 @@ pub struct ReloadError {
     pub reason: String,
 }
 
-/// A reload under way. It goes on though nobody waits for it.
+/// A reload under way. It goes on though no caller waits for it.
 pub type ReloadFuture = Pin<Box<dyn Future<Output = Result<(), ReloadError>> + Send>>;
 
-/// Why the agent did not leave. It stays in its pools and runs on; asking again may help.
+/// The agent did not leave. It stays in its pools and runs on; asking again may help.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub struct LeaveError {
@@ -50,8 +50,8 @@ pub struct LeaveError {
     pub reason: String,
 }
 
-/// A leave under way. It goes on though nobody waits for it, and ends once the other members have
-/// been told; the agent stops by itself soon after, when whoever asked has been answered.
+/// A leave under way. It goes on though no caller waits for it, and ends once the other members have
+/// been told; the agent stops by itself soon after, when the caller has been answered.
 pub type LeaveFuture = Pin<Box<dyn Future<Output = Result<(), LeaveError>> + Send>>;
 
 /// A server of the cluster, as the agent knows it.
@@ -69,7 +69,7 @@ pub struct ClusterServer {
     pub voter: bool,
 }
 
-/// Why a server was not removed from the cluster; asking again may help.
+/// A server was not removed from the cluster; asking again may help.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub struct RemoveError {
@@ -77,7 +77,7 @@ pub struct RemoveError {
     pub reason: String,
 }
 
-/// A removal under way; it may go on though nobody waits for it.
+/// A removal under way; it may go on though no caller waits for it.
 pub type RemovalFuture = Pin<Box<dyn Future<Output = Result<(), RemoveError>> + Send>>;
 
 /// Asks the agent.
@@ -100,7 +100,7 @@ pub trait Control: Send + Sync + 'static {
     /// Where its log can be listened to.
     fn monitor(&self) -> &Monitor;
 
-    /// The machine that it runs on, in the reference's shape. Blocks while files are read.
+    /// The machine that it runs on, in Consul's shape. Blocks while files are read.
     fn machine(&self) -> serde_json::Value;
 
     /// Figures in groups, for `info`: group, then key, then value.

@@ -10,7 +10,7 @@ use crate::gossip::pool::Pool;
 /// First line, before anything is started.
 pub const GREETING: &str = "==> Starting herald agent...";
 
-/// Who the agent is and where it listens, once everything runs; ends with an empty line.
+/// Gives the identity and addresses of a running agent, followed by an empty line.
 pub fn banner(config: &Config, agent: &Agent) -> String {
     let (identity, tls) = (&config.identity, &config.tls);
     let port = |addresses: &[std::net::SocketAddr]| {
@@ -23,7 +23,7 @@ pub fn banner(config: &Config, agent: &Agent) -> String {
     let Membership { lan, wan } = agent.membership();
     let encrypted = lan.encrypted();
     let lan = lan.address().port();
-    // A client agent is in no such pool, and shows what it would use, as the reference does.
+    // A client agent is in no such pool, and shows what it would use, as Consul does.
     let wan = wan.as_ref().map(Pool::address).or(identity.serf_wan);
     let wan = wan.map_or_else(|| "-1".to_owned(), |address| address.port().to_string());
     let lines = [

@@ -68,7 +68,7 @@ pub(super) fn tell_servers(config: &Config, lan: &Pool, local: &Local, tasks: &T
 #[derive(Debug, Default)]
 struct ServerAddresses {
     alive: Vec<SocketAddr>,
-    /// Those that took calls where nobody else does now.
+    /// Addresses of failed servers that no living server has taken over.
     failed: Vec<SocketAddr>,
     /// Whether those that are alive are others than before.
     others: bool,

@@ -242,7 +242,7 @@ impl AgentControl {
     }
 }
 
-/// What a server is, in the words of the reference where it has one.
+/// What a server is, in the words of Consul where it has one.
 fn state(status: &Status) -> &'static str {
     match status.role {
         Role::Leader => "Leader",

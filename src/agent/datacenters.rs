@@ -1,5 +1,5 @@
 //! Keeps DNS told of the other datacenters. Their names exist, but this release cannot ask there:
-//! they get SERVFAIL, not the NXDOMAIN of a datacenter that nobody knows, which would be remembered.
+//! they get SERVFAIL, not the NXDOMAIN of an unknown datacenter, which would be remembered.
 
 use std::sync::Arc;
 

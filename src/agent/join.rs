@@ -1,4 +1,4 @@
-//! Whom an agent joins: at its start, again and again while it knows no server, and, where it is a
+//! Joins other agents: at the start, again and again while it knows no server, and, where it is a
 //! server, the servers of its datacenter in the pool of all datacenters.
 
 use std::net::SocketAddr;
@@ -20,7 +20,7 @@ const FLOOD_INTERVAL: Duration = Duration::from_secs(60);
 /// Shortest time between two looks.
 const FLOOD_PAUSE: Duration = Duration::from_millis(200);
 
-/// Nobody was reached of those who were to be joined at the start. Nothing was changed.
+/// None of the agents of `start_join` was reached. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("cannot join the {pool} pool: {}", reasons(.failed))]
 pub struct JoinError {
@@ -42,7 +42,7 @@ fn pools<'a>(
         .filter_map(|(name, pool)| pool.map(|(config, pool)| (name, &config.join, pool)))
 }
 
-/// Joins those who must be reached for the agent to start (`start_join`).
+/// Joins the agents of `start_join`, of which one must be reached.
 ///
 /// # Errors
 /// Of the targets for one pool, none was reached.
@@ -61,7 +61,7 @@ pub(super) async fn at_start(config: &Config, membership: &Membership) -> Result
 }
 
 /// Keeps trying to join in the background (`retry_join`); ends the agent if it has tried as often as
-/// it may and reached nobody. Once it has, it tries again whenever it knows no server: those that it
+/// it may and reached no agent. Once it has, it tries again whenever it knows no server: those that it
 /// knew may have been replaced by others, which the list or a name in it leads to.
 pub(super) fn again_and_again(
     config: &Config,
@@ -127,7 +127,7 @@ fn knows_server(members: &[Member], own: &str) -> bool {
     alive.any(|member| member.name != own && Role::of(&member.tags) == Role::Server)
 }
 
-/// Keeps the servers of this datacenter together in the pool of all datacenters: who is known in
+/// Keeps the servers of this datacenter together in the pool of all datacenters: a server known in
 /// one pool is joined in the other.
 pub(super) fn flood(datacenter: Datacenter, membership: &Membership, tasks: &Tasks) {
     let Some(wan) = membership.wan.clone() else {

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use crate::gossip::keyring::{Key, Keyring, LoadError, SaveError};
 
-/// Why the keys of a pool cannot be used. Nothing was changed.
+/// The keys of a pool cannot be used. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyringFileError {
     /// The file cannot be read, or holds something else.
@@ -64,7 +64,7 @@ pub(super) fn open(
     }
 }
 
-/// The directory of gossip is for its owner only, as the reference makes it.
+/// The directory of gossip is for its owner only, as Consul makes it.
 fn make_directory(file: &Path) -> Result<(), KeyringFileError> {
     let Some(directory) = file.parent() else {
         return Ok(());

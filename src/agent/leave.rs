@@ -1,6 +1,6 @@
 //! Leaving the pools, and why an agent ends by itself.
 //!
-//! **Invariant**: an agent leaves once, whoever asks and however often; who asks while it leaves
+//! **Invariant**: an agent leaves once, however often it is asked; a further request
 //! waits for the same leave. One that failed may be tried again.
 
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::gossip::membership::Membership;
 use crate::raft::{Raft, ServerId, Status};
 use crate::task::Tasks;
 
-/// Why an agent is to end, though no signal has come.
+/// An agent is to end, though no signal has come.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum End {
     /// It has left its pools, as it was asked to.
@@ -65,7 +65,7 @@ const NEEDED: Duration = Duration::from_secs(30);
 /// A server's place in the cluster, which it gives up when it leaves.
 #[derive(Debug)]
 pub(super) struct Seat {
-    /// Who it is there.
+    /// Its id in Raft.
     pub(super) id: ServerId,
     /// Its part.
     pub(super) raft: Raft,
@@ -100,7 +100,7 @@ impl Leaver {
         })
     }
 
-    /// Begins to leave, unless it has begun already. The leave goes on though nobody waits for it,
+    /// Begins to leave, unless it has begun already. The leave goes on if the future is dropped,
     /// and ends the agent when it is done.
     pub(super) fn begin(self: &Arc<Self>) -> LeaveFuture {
         let mut told = self.progress.subscribe();
@@ -133,7 +133,7 @@ impl Leaver {
         })
     }
 
-    /// First the lead, then the pool of all datacenters, then that of its own: whoever still knows
+    /// First the lead, then the pool of all datacenters, then that of its own: a peer that still knows
     /// this agent as a member of its datacenter can still be asked about it. Then the other servers
     /// take it out of the cluster, for which they may need its vote.
     async fn leave(&self) {
@@ -203,7 +203,7 @@ impl Seat {
             self.drain
         };
         let mut status = self.raft.status_changed();
-        // It is asked for its vote on that, but who is out is not told that it is.
+        // The server votes on its own removal, but may never learn that it was committed.
         let asked = status.wait_for(|status| status.unsettled || !votes(self.id, status));
         let asked = tokio::time::timeout(limit, asked).await.is_ok();
         let removed = status.wait_for(|status| !votes(self.id, status));

@@ -1,4 +1,4 @@
-//! The log: one line for each event, to standard output, to a file if one is named, and to whoever
+//! The log: one line for each event, to standard output, to a file if one is named, and to each monitor that
 //! listens, in the layouts of [`log`], which operators' log pipelines already read. Lines are held back until the start banner
 //! is printed.
 
@@ -113,7 +113,7 @@ impl io::Write for &Gate {
     }
 }
 
-/// A log that nobody reads any more must not stop the agent.
+/// A closed standard output must not stop the agent.
 fn write_out(lines: &[u8]) {
     let mut out = io::stdout().lock();
     drop(out.write_all(lines).and_then(|()| out.flush()));
@@ -144,11 +144,11 @@ impl Dial {
 pub struct Access {
     /// How much is written; `None` where the log is not the agent's to set.
     pub dial: Option<Dial>,
-    /// Whoever listens. Without a log that feeds it, it is silent.
+    /// The listeners of `/v1/agent/monitor`; silent unless a log feeds them.
     pub monitor: Monitor,
 }
 
-/// Sends the events of this process to `gate`, and to those who listen, whatever the level of the
+/// Sends the events of this process to `gate`, and to the monitors, whatever the level of the
 /// log itself. Works once in a process; if there is a log already, nothing is heard of it.
 ///
 /// # Errors
@@ -230,7 +230,7 @@ where
     }
 }
 
-/// Hands each event to those who listen.
+/// Hands each event to the monitors.
 struct MonitorLayer(Monitor);
 
 impl<S: Subscriber> Layer<S> for MonitorLayer {
@@ -239,7 +239,7 @@ impl<S: Subscriber> Layer<S> for MonitorLayer {
     }
 }
 
-/// Lets through what somebody listens to; asked again whenever that changes.
+/// Lets through the events that a monitor wants; asked again whenever that changes.
 struct MonitorFilter(Monitor);
 
 impl MonitorFilter {

@@ -43,7 +43,7 @@ impl Troubles {
     }
 }
 
-/// Names of the reference, and of `/proc/meminfo`, whose figures are in KiB.
+/// Names of Consul, and of `/proc/meminfo`, whose figures are in KiB.
 const MEMORY: [(&str, &str); 26] = [
     ("total", "MemTotal"),
     ("available", "MemAvailable"),
@@ -149,7 +149,7 @@ fn system(troubles: &mut Troubles) -> Value {
         "kernelArch": std::env::consts::ARCH,
         "virtualizationSystem": "",
         "virtualizationRole": "",
-        // An id by which the machine is known elsewhere is not for everyone who can ask.
+        // The machine's id is private, and any client can read this path.
         "hostId": "",
     })
 }

@@ -57,7 +57,7 @@ pub use pools::PoolsError;
 /// Version of this program.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The commit that this program was built from, if whoever built it said so in
+/// The commit that this program was built from, if the build said so in
 /// `HERALD_REVISION`; else empty.
 pub const REVISION: &str = match option_env!("HERALD_REVISION") {
     Some(revision) => revision,
@@ -71,7 +71,7 @@ const HAND_OVER: Duration = Duration::from_millis(500);
 /// Longest time for each further layer.
 const DRAIN_BACK: Duration = Duration::from_millis(250);
 
-/// Why an agent does not start. Nothing of it is left running.
+/// An agent does not start. Nothing of it is left running.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The system refuses a thread.
@@ -104,7 +104,7 @@ pub enum StartError {
     /// The pools do not start; another program may have a port of theirs.
     #[error(transparent)]
     Pools(#[from] PoolsError),
-    /// Nobody was reached of those who were to be joined.
+    /// None of the agents of `start_join` was reached.
     #[error(transparent)]
     Join(#[from] JoinError),
     /// The id of the node cannot be kept.
@@ -168,7 +168,7 @@ impl Agent {
         Self::start_logged(config, logging::Access::default()).await
     }
 
-    /// The same with a log, which it may set when it reloads and which `/v1/agent/monitor` shows;
+    /// Starts an agent with a log, which it may set when it reloads and which `/v1/agent/monitor` shows;
     /// without one, that shows nothing.
     ///
     /// # Errors
@@ -227,7 +227,7 @@ impl Agent {
         self.handles.rpc
     }
 
-    /// Leaves the pools, as [`Control::leave`] does. Begins at once, and goes on though nobody
+    /// Leaves the pools, as [`Control::leave`] does. Begins at once, and goes on though no caller
     /// waits; HTTP and DNS answer until [`Agent::stop`].
     pub fn leave(&self) -> LeaveFuture {
         self.handles.leaver.begin()
@@ -239,7 +239,7 @@ impl Agent {
     }
 
     /// Reads the configuration again, as [`Control::reload`] does. Begins at once, and goes on
-    /// though nobody waits.
+    /// though no caller waits.
     pub fn reload(&self) -> ReloadFuture {
         self.handles.reloader.begin()
     }
@@ -247,7 +247,7 @@ impl Agent {
     /// Stops accepting, lets what is in progress finish, and ends every task and thread. Takes at
     /// most 2.5 s. Whether everything ended in time.
     ///
-    /// A server that leads has another one lead first, so that nobody waits for an election.
+    /// A server that leads has another one lead first, so that no client waits for an election.
     pub async fn stop(self) -> bool {
         if let Some(raft) = &self.handles.raft
             && raft.status().leads()
@@ -356,7 +356,7 @@ async fn start_parts(
     })
 }
 
-/// Who serves which connections of the agent RPC.
+/// Gives the handlers for the connections of the agent RPC.
 fn handlers(methods: Methods, raft: Option<&raft::Raft>) -> rpc::Handlers {
     rpc::Handlers {
         service: Arc::new(methods),

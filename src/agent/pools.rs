@@ -22,7 +22,7 @@ use crate::task::Tasks;
 /// Streams that a pool serves at a time.
 const STREAMS_MAX: usize = 128;
 
-/// Why the pools do not start. Nothing of them is left running.
+/// The pools do not start. Nothing of them is left running.
 #[derive(Debug, thiserror::Error)]
 pub enum PoolsError {
     /// The keys cannot be used.

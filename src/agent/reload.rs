@@ -99,7 +99,7 @@ impl Reloader {
         self.shown.load_full()
     }
 
-    /// Begins a reload, which goes on though nobody waits for it: it must not stop half-way with
+    /// Begins a reload, which goes on though no caller waits for it: it must not stop half-way with
     /// the request that asked for it. The result, which is also logged.
     pub(super) fn begin(self: &Arc<Self>) -> ReloadFuture {
         let Ok(turn) = Arc::clone(&self.turns).try_acquire_owned() else {

@@ -26,7 +26,7 @@ pub(super) struct StateHandles {
 pub(super) struct Server {
     writer: store::Writer,
     reader: store::Reader,
-    /// Whom DNS asks for the leader's state.
+    /// The API through which DNS catches up with the leader.
     leader: Arc<OnceLock<Api>>,
     freshness: Arc<dns::Freshness>,
     dns: Option<answers::DnsHandles>,

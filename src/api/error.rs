@@ -51,7 +51,7 @@ pub enum MethodError {
     Remote(#[from] RemoteError),
 }
 
-/// Why a server did not give what it was asked for. The texts are those that clients of the
+/// A server did not give what it was asked for. The texts are those that clients of the
 /// reference know.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RemoteError {

@@ -4,7 +4,7 @@ use super::several;
 use crate::gossip::membership::EVENT_PREFIX;
 use crate::gossip::pool::{Pool, PoolError};
 
-/// Why an event was not sent. The texts are those of the reference.
+/// An event was not sent. The texts are those of Consul.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum EventError {
     /// It has no name.
@@ -15,7 +15,7 @@ pub(super) enum EventError {
     Pool(#[source] PoolError),
 }
 
-/// Tells all agents of the pool, this one too, an event that somebody else has written.
+/// Tells all agents of the pool, this one too, an event as another agent has encoded it.
 ///
 /// # Errors
 /// [`EventError`].
@@ -28,7 +28,7 @@ pub(super) async fn fire(lan: &Pool, name: &str, payload: &[u8]) -> Result<(), E
     fired.map(drop).map_err(EventError::Pool)
 }
 
-/// Why an event was not sent, as clients of the reference know it.
+/// An event was not sent, as clients of Consul know it.
 pub fn unsent(reason: &str) -> String {
     several(&[format!(
         "error broadcasting event to segment \"\": {reason}"

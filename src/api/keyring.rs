@@ -12,8 +12,8 @@ use crate::types::Datacenter;
 /// Most members that repeat each answer.
 pub const RELAY_FACTOR_MAX: u8 = 5;
 
-/// More members than [`RELAY_FACTOR_MAX`] were to repeat each answer. Nobody was asked. The text is
-/// that of the reference.
+/// More members than [`RELAY_FACTOR_MAX`] were to repeat each answer. None was asked. The text is
+/// that of Consul.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("Relay factor must be in range: [0, {RELAY_FACTOR_MAX}]")]
 pub struct RelayFactorError;

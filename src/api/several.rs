@@ -1,4 +1,4 @@
-//! Several errors in one text, in the form in which clients of the reference know them.
+//! Several errors in one text, in the form in which clients of Consul know them.
 
 /// A head that counts the errors, and a line for each.
 pub fn several(errors: &[String]) -> String {

@@ -8,7 +8,7 @@ use tokio::sync::Semaphore;
 /// Longest wait for a turn.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// Why an answer was not written. Nothing changed; a retry may succeed.
+/// An answer was not written. Nothing changed; a retry may succeed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TurnError {
     /// Too many others are being written.

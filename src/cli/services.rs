@@ -1,5 +1,5 @@
 //! `herald services`: registers and deregisters services at an agent, from flags or files. Files
-//! are those that agents read, and are checked by the same rules before anybody is asked.
+//! are those that agents read, and are checked by the same rules before an agent is asked.
 
 use std::path::Path;
 

@@ -6,7 +6,7 @@ use super::error::ConfigError;
 use super::interfaces;
 
 /// The address to advertise: `advertise` if given, else `bind` if it is one address, else the
-/// machine's only private IPv4 address (RFC 1918, RFC 6598), as the reference chooses it.
+/// machine's only private IPv4 address (RFC 1918, RFC 6598), as Consul chooses it.
 ///
 /// # Errors
 /// There is none or more than one; the message lists them.

@@ -1,4 +1,4 @@
-//! Keys of the reference for features that do not exist yet. They are refused by name instead of
+//! Keys of Consul for features that do not exist yet. They are refused by name instead of
 //! being ignored, unless their value asks for nothing. And keys that could have no effect here,
 //! whatever they say.
 
@@ -111,7 +111,7 @@ const WITHOUT_EFFECT: [(&str, &[&str]); 2] = [
     ),
 ];
 
-/// Those of them, all at the top, of which somebody may expect an effect.
+/// The keys among them, all at the top, from which an operator may expect an effect.
 const WARNED_OF: [&str; 3] = [
     "acl_enforce_version_8",
     "experiments",

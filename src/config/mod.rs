@@ -57,7 +57,7 @@ keys! {
     /// Everything an agent needs to start, checked.
     #[derive(Clone, Debug)]
     pub struct Config {
-        /// Who the agent is.
+        /// The identity of the agent.
         identity: Identity = identity.clone() => part(),
         /// What is logged.
         log: Log => part(),
@@ -73,11 +73,11 @@ keys! {
         rpc: Option<RpcConfig> = host.rpc(identity) => part(),
         /// How servers are called.
         calls: crate::rpc::PoolConfig,
-        /// Certificates of the agent RPC, and who is asked for one. Default: no TLS.
+        /// Certificates of the agent RPC, and which peers must show one. Default: no TLS.
         tls: TlsConfig => part(),
         /// How a server takes part in the log.
         raft: crate::raft::Config = identity.raft() => part(),
-        /// Who votes in the cluster that it leads.
+        /// The rules for voters in the cluster that it leads.
         autopilot: leader::Autopilot => part(),
         /// Reads and writes of shared state.
         api: api::Config = api::Config::new(identity.datacenter.clone(), identity.server_address)

@@ -1,4 +1,4 @@
-//! The id of the node, which a restart must keep: who comes back under another id is another node.
+//! Keeps the id of the node over restarts: an agent with a new id counts as another node.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use super::error::ConfigError;
 use crate::types::NodeId;
 
-/// The file that keeps it, in `data_dir`, as the reference has it.
+/// The file that keeps it, in `data_dir`, as Consul has it.
 fn file(data_dir: &Path) -> PathBuf {
     data_dir.join("node-id")
 }

@@ -9,7 +9,7 @@ use crate::types::CheckType;
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Longest time for one run where none is given.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
-/// The same for external programs.
+/// Longest time for an external program where none is given.
 const TIMEOUT_PROGRAM_DEFAULT: Duration = Duration::from_secs(30);
 /// Time between two looks of an alias at what it follows, should nothing tell it of a change.
 const ALIAS_INTERVAL: Duration = Duration::from_secs(1);
@@ -174,7 +174,7 @@ pub enum Mechanism {
     Maintenance,
 }
 
-/// Why settings describe no check; nothing was changed. The texts are those of the reference.
+/// Why settings describe no check; nothing was changed. The texts are those of Consul.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MechanismError {
     /// Nothing says how the check is carried out, or a TTL check has no time to live.

@@ -12,7 +12,7 @@ const NO_ACL: &str = "ACL support disabled";
 const NO_MESH: &str = "herald has no service mesh";
 const NO_PEERING: &str = "herald has no cluster peering";
 
-/// Paths, each with all below it, and why there is nothing. Who adds a route takes its line away.
+/// Paths, each with all below it, and why there is nothing. A new route must remove its line.
 const ABSENT: [(&str, &str); 23] = [
     ("/v1/acl", NO_ACL),
     ("/v1/agent/token", NO_ACL),

@@ -78,7 +78,7 @@ struct ItselfConfig<'a> {
     node_id: String,
     revision: &'a str,
     server: bool,
-    /// The release of the reference that is followed: schedulers place jobs by it. herald's own
+    /// The release of Consul that is followed: schedulers place jobs by it. herald's own
     /// stands in `Stats`.
     version: &'static str,
 }

@@ -139,7 +139,7 @@ fn status(health: Health) -> StatusCode {
     }
 }
 
-/// The header counts before the parameter, as with the reference.
+/// The header counts before the parameter, as with Consul.
 fn wants_text(query: &Query, headers: &HeaderMap) -> bool {
     let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
     accepted.is_some_and(|accepted| accepted.starts_with("text/plain"))

@@ -71,7 +71,7 @@ async fn join(
     }
 }
 
-/// What to say where nobody was reached: a line for each address.
+/// Makes the error of a join that reached no agent: a line for each address.
 fn not_joined(failed: &[(Target, JoinFailure)]) -> ApiError {
     let line = |(target, failure): &(Target, JoinFailure)| match failure {
         JoinFailure::Lookup(reason) => format!("Failed to resolve {target}: {reason}"),
@@ -83,7 +83,7 @@ fn not_joined(failed: &[(Target, JoinFailure)]) -> ApiError {
     ApiError::internal(several(&lines))
 }
 
-/// `PUT /v1/agent/leave`: leaves the pools, tells everybody, and ends the agent.
+/// `PUT /v1/agent/leave`: leaves the pools, tells their members, and ends the agent.
 ///
 /// # Errors
 /// 500: it could not leave; the agent runs on.

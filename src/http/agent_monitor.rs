@@ -64,7 +64,7 @@ async fn monitor(
     Ok(response)
 }
 
-/// A level by its name in any case; `err` is the reference's name for errors.
+/// A level by its name in any case; `err` is Consul's name for errors.
 fn level(name: &str) -> Result<Level, ApiError> {
     match name.to_ascii_lowercase().as_str() {
         "trace" => Ok(Level::TRACE),

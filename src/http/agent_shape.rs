@@ -1,4 +1,4 @@
-//! What `/v1/agent` answers: JSON with exactly the fields of the reference.
+//! What `/v1/agent` answers: JSON with exactly the fields of Consul.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

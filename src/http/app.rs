@@ -41,7 +41,7 @@ pub(crate) struct App {
     pub(crate) bounds: body::Bounds,
     /// Memory of bodies.
     pub(crate) bodies: body::Budget,
-    /// Who listens to the log.
+    /// The clients of `/v1/agent/monitor`.
     pub(crate) listeners: Arc<Clients>,
     /// Turns for writing large answers, each of which takes a thread and much memory.
     pub(crate) turns: Turns,

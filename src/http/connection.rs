@@ -83,7 +83,7 @@ impl Drop for RequestGuard {
 /// one that ends after may only have nothing more to say.
 #[derive(Debug)]
 pub(crate) struct ReceivedBody<B> {
-    /// Never waited for: who makes the answer reads first, then who sends it.
+    /// The lock is never contended: the handler reads first, and the connection after it.
     body: Arc<Mutex<B>>,
     phase: Arc<Phase>,
 }
@@ -102,7 +102,7 @@ impl<B: HttpBody> ReceivedBody<B> {
 }
 
 impl<B> ReceivedBody<B> {
-    /// The same body once more, to read what a handler leaves of it.
+    /// Gives a second handle of the body, to read what a handler leaves of it.
     pub(crate) fn rest(&self) -> Self {
         Self {
             body: Arc::clone(&self.body),
@@ -196,13 +196,13 @@ pub(crate) struct DeadlineStream<S> {
     /// Set while a write is pending.
     write_timer: Option<Pin<Box<Sleep>>>,
     /// Set when the client has closed its half while a request was served: until then that is
-    /// kept from whoever serves it.
+    /// kept from the HTTP server.
     half_closed: Option<Pin<Box<Sleep>>>,
     expired: Option<Limit>,
 }
 
 impl<S> DeadlineStream<S> {
-    /// Guards `stream`; whoever serves it tells `phase` what it does.
+    /// Guards `stream`; the HTTP server tells `phase` what it does.
     pub(crate) fn new(stream: S, phase: Arc<Phase>, deadlines: Deadlines, counts: Counts) -> Self {
         Self {
             stream,

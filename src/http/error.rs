@@ -121,7 +121,7 @@ impl From<RemoteError> for ApiError {
         match error {
             RemoteError::Denied(_) => Self::new(StatusCode::FORBIDDEN, text),
             RemoteError::Unavailable(_) => Self::internal(text).retry(),
-            // As agents of the reference, which cannot tell whose fault it is.
+            // As agents of Consul, which cannot tell whose fault it is.
             RemoteError::Refused(_)
             | RemoteError::Full(_)
             | RemoteError::NameTaken(_)

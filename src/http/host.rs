@@ -2,7 +2,7 @@
 //!
 //! A page that a browser has loaded from anywhere may have its own name resolve to 127.0.0.1 and
 //! then read and write as the user's own programs do (DNS rebinding). Its requests carry that name:
-//! over a loopback address only names that nobody else can hand out are served. A page may also
+//! over a loopback address only names that no stranger can hand out are served. A page may also
 //! send a write to any address without reading the answer; browsers say whose page it was.
 
 use std::net::IpAddr;
@@ -57,7 +57,7 @@ impl Hosts {
         self.validate_page(request, host.as_ref())
     }
 
-    /// Whether nobody else can let `host` resolve to a loopback address.
+    /// Whether no stranger can let `host` resolve to a loopback address.
     fn is_own(&self, host: &str) -> bool {
         let bare = host.strip_prefix('[').and_then(|h| h.strip_suffix(']'));
         if bare.unwrap_or(host).parse::<IpAddr>().is_ok() {
@@ -131,7 +131,7 @@ fn named_host<B>(request: &Request<B>) -> Result<Option<Authority>, ApiError> {
         (Some(field), None) => field,
         (Some(_), Some(_)) => return Err(ApiError::bad_request("request has several Host fields")),
     };
-    // The name in an absolute target goes first (RFC 9112 §3.2.2); an empty field names nobody.
+    // The name in an absolute target goes first (RFC 9112 §3.2.2); an empty field names no host.
     match request.uri().authority() {
         Some(authority) => Ok(Some(authority.clone())),
         None if field.is_empty() => Ok(None),

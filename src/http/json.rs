@@ -1,4 +1,4 @@
-//! Writes JSON answers the way clients of the reference expect them.
+//! Writes JSON answers the way clients of Consul expect them.
 //!
 //! Compact and without a final newline; `<`, `>`, `&`, U+2028 and U+2029 are escaped, so that an
 //! answer is inert where a browser takes it for HTML. [`indent`] makes it readable afterwards.
@@ -147,7 +147,7 @@ impl Formatter for HtmlSafeFormatter {
         writer.write_all(rest.as_bytes())
     }
 
-    /// As the reference does it: `0` and `1.5`, and an exponent for what is very large or small only.
+    /// As Consul does it: `0` and `1.5`, and an exponent for what is very large or small only.
     fn write_f64<W: ?Sized + io::Write>(&mut self, writer: &mut W, value: f64) -> io::Result<()> {
         let size = value.abs();
         if size == 0.0 || (1e-6..1e21).contains(&size) {

@@ -101,7 +101,7 @@ fn asking(query: &Query) -> Result<KeyQueryOptions, ApiError> {
     KeyQueryOptions::new(relay_factor, local_only(query)?).map_err(out_of_range)
 }
 
-/// The same for a change, which both pools must take.
+/// Reads the options of a change, which both pools must take.
 ///
 /// # Errors
 /// 400: also where only the LAN pool is asked for.

@@ -1,5 +1,5 @@
 //! The names that this machine itself has: its host name, and those that its table of hosts gives
-//! to its own addresses. Nobody in the network can lead them elsewhere.
+//! to its own addresses. No host in the network can lead them elsewhere.
 
 use std::collections::HashSet;
 use std::io::Read as _;
@@ -59,7 +59,7 @@ impl MachineNames {
             names.insert(name.trim().to_ascii_lowercase());
         }
         let mut octets = Vec::new();
-        // A table that cannot be read names nobody.
+        // A table that cannot be read names no host.
         if let Ok(file) = std::fs::File::open(&self.table) {
             drop(file.take(TABLE_OCTETS_MAX).read_to_end(&mut octets));
         }

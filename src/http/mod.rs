@@ -151,7 +151,7 @@ pub struct Dependencies {
     pub events: Events,
 }
 
-/// Why the API does not start. Nothing is left listening.
+/// The API does not start. Nothing is left listening.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// An address cannot be listened on; another program may have it.

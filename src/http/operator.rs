@@ -17,7 +17,7 @@ use super::query::{Query, cut};
 use super::routes::Routes;
 use super::{App, Shared};
 
-/// Servers that a client agent names to whoever must ask one, at most.
+/// Most servers that a client agent names in its refusal.
 const NAMED_MAX: usize = 3;
 
 /// Adds the paths of this group.
@@ -150,7 +150,7 @@ impl Choice {
     }
 
     /// # Errors
-    /// 500, as in the reference: there is no such server.
+    /// 500, as in Consul: there is no such server.
     fn find(&self, servers: &[ClusterServer]) -> Result<NodeId, ApiError> {
         let (what, text) = match self {
             Self::Id(text) => ("id", text),
@@ -182,7 +182,7 @@ impl App {
     }
 }
 
-/// What a client agent answers: it knows nothing of the cluster's inside, but who does.
+/// Refuses a request on a client agent, and names servers that can answer it.
 fn ask_a_server(members: &[Member]) -> String {
     let servers = members.iter().filter_map(tags::Server::of);
     let alive = servers.filter(|server| server.status == MemberStatus::Alive);

@@ -20,7 +20,7 @@ use super::query::{cut, shown};
 /// Characters of a reason that are logged.
 const REASON_MAX: usize = 300;
 
-/// Who asks, for the log.
+/// The address of a client, for the log.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Caller(Option<Client>);
 

@@ -1,4 +1,4 @@
-//! `/v1/status`: who leads, who takes part. A server answers even without a leader.
+//! `/v1/status`: the leader and its peers. A server answers even without a leader.
 
 use axum::extract::State;
 

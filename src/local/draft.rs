@@ -41,7 +41,7 @@ pub(crate) struct CheckDraft {
 }
 
 /// A definition is invalid; nothing was changed. The texts are those
-/// of the reference, which clients show.
+/// of Consul, which clients show.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DraftError {
     /// The service has no name.
@@ -280,8 +280,8 @@ fn read_settings(fields: &mut Fields<'_>) -> Settings {
 }
 
 impl CheckDefinition {
-    /// Whether an HTTP check asks for something that a request can be sent to. Whoever registers it
-    /// now can mend it; a file that the reference takes must not keep an agent from starting.
+    /// Whether an HTTP check asks for something that a request can be sent to. A client that registers it
+    /// now can mend it; a file that Consul takes must not keep an agent from starting.
     ///
     /// # Errors
     /// [`DraftError::Url`].

@@ -2,7 +2,7 @@
 
 use crate::types::NameError;
 
-/// Why a change was not made.
+/// A change was not made.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError<E> {
     /// It is refused; nothing changed.
@@ -13,7 +13,7 @@ pub enum ChangeError<E> {
     Keep(KeepError),
 }
 
-/// Why a change cannot be kept. Nothing changed, and the same may succeed later.
+/// A change cannot be kept. Nothing changed, and the same may succeed later.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeepError {
     /// The disk does not take it.
@@ -33,7 +33,7 @@ pub enum KeepError {
     Stopping,
 }
 
-/// Why nothing was registered; nothing changed. The texts are those of the reference where it has
+/// Why nothing was registered; nothing changed. The texts are those of Consul where it has
 /// one.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RegisterError {
@@ -46,7 +46,7 @@ pub enum RegisterError {
         /// The id asked for.
         id: String,
     },
-    /// The check starts a program, which this agent does not do for those who ask over HTTP.
+    /// The check starts a program, which this agent does not do for clients of HTTP.
     #[error(
         "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks' to true"
     )]
@@ -99,7 +99,7 @@ pub struct UnknownCheck {
     pub id: String,
 }
 
-/// Why a service's report about itself was not taken; nothing changed.
+/// A service's report about itself was not taken; nothing changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReportError {
     /// There is no such check.
@@ -113,7 +113,7 @@ pub enum ReportError {
     },
 }
 
-/// Why a service's maintenance was not changed; nothing changed.
+/// A service's maintenance was not changed; nothing changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MaintenanceError {
     /// There is no such service.

@@ -32,7 +32,7 @@ pub struct Placed<T> {
     pub definition: T,
 }
 
-/// Why the definitions of files were refused; nothing changed, and the same files will be refused
+/// The definitions of files were refused; nothing changed, and the same files will be refused
 /// again unless the limits or what is registered over HTTP change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FilesError {

@@ -34,7 +34,7 @@ const LATENESS: Duration = Duration::from_secs(1);
 pub(super) trait Change: Send {
     /// What the disk must have first; nothing where it is refused.
     fn plan(&mut self, core: &Core) -> Vec<Record>;
-    /// Carries it out, unless the disk has failed, and tells whoever waits.
+    /// Carries it out, unless the disk has failed, and tells its caller.
     fn finish(self: Box<Self>, kept: Result<(), KeepError>, shared: &Shared);
 }
 
@@ -98,7 +98,7 @@ where
                     .map_err(ChangeError::Refused)
             }
         };
-        // Whoever asked may have gone; the change stands all the same.
+        // The caller may have gone; the change stands all the same.
         drop(self.tell.send(result));
     }
 }

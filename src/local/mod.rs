@@ -70,7 +70,7 @@ pub use crate::health::{Mechanism, MechanismError, Report, Settings};
 /// How long a report waits for the disk before it is acknowledged all the same.
 const REPORT_WAIT: Duration = Duration::from_secs(1);
 
-/// Why the part cannot start.
+/// The part cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// A duration or number that must not be zero is.
@@ -89,7 +89,7 @@ pub enum StartError {
 pub struct Local {
     shared: Arc<Shared>,
     runner: Arc<Runner>,
-    /// Whoever keeps changes on the disk, where there is one.
+    /// The queue of the task that writes changes to the disk, where there is one.
     keeper: Option<mpsc::Sender<Box<dyn keeper::Change>>>,
 }
 
@@ -130,7 +130,7 @@ pub fn start(
     start_on(storage, config, api, metrics, tasks)
 }
 
-/// The same on what was opened before.
+/// Starts as [`start`] does, on a storage that is open already.
 ///
 /// # Errors
 /// [`StartError::Zero`].
@@ -385,7 +385,7 @@ impl Local {
         let networks = limits.check_allowed_networks.clone();
         self.change(|core, now| {
             core.load(now, definitions, limits)?;
-            // No new check has run yet: nobody takes a turn before the core is free.
+            // No new check has run yet: no run starts before the core is free.
             self.runner.allow(networks);
             Ok(())
         })
@@ -419,7 +419,7 @@ impl Local {
         result
     }
 
-    /// The same for a change that must be on the disk first: `plan` says as what, and refuses it
+    /// Makes a change that must be on the disk first: `plan` says as what, and refuses it
     /// as `apply` would.
     async fn keep<E: Send + 'static>(
         &self,
@@ -498,7 +498,7 @@ impl Shared {
         (result, Some(told))
     }
 
-    /// Wakes whoever starts the runs of this weight.
+    /// Wakes the task that starts the runs of this weight.
     fn turn_wake(&self, weight: Weight) -> &Notify {
         match weight {
             Weight::Light => &self.light_wake,

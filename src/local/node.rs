@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use crate::types::{Address, Meta, Node, NodeId, NodeName};
 
 /// The entry of this node: its LAN address, both addresses also by label and family, and its
-/// metadata with the (always empty) network segment that the reference shows.
+/// metadata with the (always empty) network segment that Consul shows.
 pub fn node_entry(id: NodeId, name: NodeName, lan: IpAddr, wan: IpAddr, meta: &Meta) -> Node {
     let tagged = [("lan", lan), ("wan", wan)]
         .into_iter()

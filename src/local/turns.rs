@@ -27,7 +27,7 @@ pub(super) struct Turn {
     pub(super) number: u64,
     /// When it should have started.
     pub(super) due: Instant,
-    /// Fires once nobody waits for its result any more.
+    /// Fires once its result is no longer needed.
     pub(super) stop: CancellationToken,
 }
 

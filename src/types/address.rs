@@ -37,7 +37,7 @@ pub struct AddressError {
     pub problem: String,
 }
 
-/// Reads an address that somebody registers; the empty text is none.
+/// Reads an address of a new registration; the empty text is none.
 impl FromStr for Address {
     type Err = AddressError;
     fn from_str(text: &str) -> Result<Self, AddressError> {

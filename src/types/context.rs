@@ -37,6 +37,6 @@ pub struct RequestContext {
     pub wait: Option<Duration>,
     /// Longest time the whole call may take; `None` takes the API's default.
     pub deadline: Option<Duration>,
-    /// Who asks; `None` is the agent itself.
+    /// The caller's address; `None` is the agent itself.
     pub source: Option<IpAddr>,
 }

@@ -23,7 +23,7 @@ pub(crate) enum Span {
     Backward(Duration),
 }
 
-/// Why a text is no duration. Nothing was changed.
+/// A text is no duration. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum DurationError {
     /// Not a number with a unit.

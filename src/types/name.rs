@@ -14,7 +14,7 @@ const LABEL_OCTETS_MAX: usize = 63;
 /// Longest id of a service or check, in octets.
 const ID_OCTETS_MAX: usize = 1024;
 
-/// Why a text is no name. Nothing was changed; the same text fails again.
+/// A text is no name. Nothing was changed; the same text fails again.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
     /// The name has no characters.
@@ -234,7 +234,7 @@ name! {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Datacenter(Arc<str>);
 
-/// Why a text names no datacenter. Nothing was changed.
+/// A text names no datacenter. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DatacenterError {
     /// A character other than a letter, a digit, `-` or `_`.

@@ -7,7 +7,7 @@
 //! where nothing was sent or no leader took it.
 //! **Invariant**: the index of an answer is that of the servers.
 //!
-//! Source: what agents of the reference were seen to call.
+//! Source: what agents of Consul were seen to call.
 
 mod excerpt;
 mod picture;
@@ -37,7 +37,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Reads that keep views current, at a time.
 const FOLLOWS_MAX: usize = 1_024;
 
-/// Whom a client agent asks. Clones lead to the same servers.
+/// The servers of a client agent. Clones lead to the same servers.
 #[derive(Clone, Debug)]
 pub struct Servers {
     rotation: Arc<Rotation>,
@@ -54,7 +54,7 @@ pub struct Servers {
 }
 
 impl Servers {
-    /// Nobody yet: see [`Servers::set`].
+    /// Starts without servers: see [`Servers::set`].
     pub fn new(config: &PoolConfig, metrics: &Metrics, tasks: &Tasks) -> Self {
         let rotation = Arc::new(Rotation::default());
         // One mux with each server for all: servers bound the connections of an address.
@@ -73,8 +73,8 @@ impl Servers {
         }
     }
 
-    /// Takes the lists that gossip gives: who is to be asked, and who has failed. Who waits for one
-    /// of those waits no longer.
+    /// Sets the living and the failed servers, as gossip knows them. A call that waits for one
+    /// of the failed ones ends.
     pub fn set(&self, servers: &[SocketAddr], failed: &[SocketAddr]) {
         self.rotation.set(servers);
         for server in failed {

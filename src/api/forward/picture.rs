@@ -98,7 +98,7 @@ impl Remote {
         Ok(picture.of(node.map(Content::Node)))
     }
 
-    /// Who has an address: the first node by name, else a service one of whose instances has it.
+    /// Finds the owner of an address: the first node by name, else a service one of whose instances has it.
     /// Servers look for it, so that not all that they have travels. Never waits.
     async fn picture_owner(&self, ip: IpAddr, how: &ReadOptions) -> Result<Picture, MethodError> {
         let how = &ReadOptions {

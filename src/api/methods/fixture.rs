@@ -80,7 +80,7 @@ impl Fixture {
         self
     }
 
-    /// Calls as somebody with a certificate.
+    /// Calls as a peer with a certificate.
     pub(super) async fn call(&self, method: &str, body: &[u8]) -> CallResult {
         self.call_as(true, method, body).await
     }

@@ -81,7 +81,7 @@ pub(crate) struct ProxyFields {
     expose: Value,
 }
 
-/// Leaves out fields that have the zero of their type, as the HTTP API does. `Config` is anybody's:
+/// Leaves out fields that have the zero of their type, as the HTTP API does. `Config` is opaque:
 /// there a zero may mean something.
 fn without_zeros(value: Value) -> Value {
     let says_something = |value: &Value| match value {

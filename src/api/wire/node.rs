@@ -184,7 +184,7 @@ impl<'a> HealthCheckDefinition<'a> {
         }
     }
 
-    /// The same with the fields that the catalog knows.
+    /// Adds the fields that the catalog knows.
     fn with(self, definition: Option<&'a CheckDefinition>) -> Self {
         let Some(definition) = definition else {
             return self;

@@ -1,4 +1,4 @@
-//! Results of reads, as those who call servers read them.
+//! Results of reads, as callers read them.
 
 use super::{
     CheckServiceNode, HealthCheck, Map, Node, NodeInfo, NodeServiceList, NodeServices, QueryMeta,

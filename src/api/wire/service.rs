@@ -210,7 +210,7 @@ impl<'a> ServiceNode<'a> {
             service_id: service.id.as_str().into(),
             service_kind: rest.kind,
             service_locality: rest.locality,
-            // Empty where there are none, unlike all other metadata: the reference copies these.
+            // Empty where there are none, unlike all other metadata: Consul copies these.
             service_meta: Some(meta_of(&service.meta).unwrap_or_else(|| Map(Vec::new()))),
             service_name: service.name.as_str().into(),
             service_port: service.port.into(),

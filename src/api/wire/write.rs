@@ -7,7 +7,7 @@ use crate::types::Check;
 
 impl<'a> RegisterRequest<'a> {
     /// All but the datacenter and the token. One check stands in a field of its own, as agents of
-    /// the reference write it.
+    /// Consul write it.
     pub(crate) fn new(registration: &'a Registration) -> Self {
         let node = &registration.node;
         let service = registration.service.as_ref();

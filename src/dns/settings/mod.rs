@@ -197,7 +197,7 @@ impl Settings {
         // RFC 6891 §6.2.3: "Values lower than 512 MUST be treated as equal to 512."
         let accepted = accepted.map_or(UDP_OCTETS_MIN, |octets| octets.max(UDP_OCTETS_MIN));
         let (most, foreign) = self.udp_response_max;
-        // Most clients take no more than anybody gets, so that their address does not matter.
+        // Most clients take no more than every client gets, so that their address does not matter.
         if accepted <= foreign || !self.is_near(client) {
             accepted.min(foreign)
         } else {

@@ -1,7 +1,7 @@
 //! Bodies of registrations at the agent.
 //!
 //! Decoding takes the fields as they are; `local` checks what they mean, with the texts that
-//! clients of the reference know.
+//! clients of Consul know.
 
 use super::error::ApiError;
 use super::extract::ApiBody;

@@ -68,7 +68,7 @@ impl FromFiles {
         self.own_checks.contains(id) || self.checks.contains(id)
     }
 
-    /// The type that is shown: none for checks that stand by themselves in files, as the reference
+    /// The type that is shown: none for checks that stand by themselves in files, as Consul
     /// has it.
     pub(super) fn type_of(&self, id: &CheckId, definition: &CheckDefinition) -> CheckType {
         if self.checks.contains(id) {

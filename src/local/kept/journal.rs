@@ -56,7 +56,7 @@ struct Content {
     lines: Vec<Vec<Record>>,
     /// Those that are not understood, with their number and the reason.
     damaged: Vec<(usize, Vec<u8>, LineError)>,
-    /// Whether the last one has no end: its write was cut off, and nobody was told that it is kept.
+    /// Whether the last one has no end: its write was cut off, and was never acknowledged.
     torn: bool,
 }
 
@@ -273,7 +273,7 @@ fn replace(path: &Path, text: &[u8]) -> Result<(File, Result<(), FileError>), Fi
     Ok((file, lasts.map_err(failed)))
 }
 
-/// Tokens and addresses of others are nobody's business.
+/// Opens files for their owner only: registrations may hold secrets.
 fn private() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.mode(0o600);

@@ -5,7 +5,7 @@
 //! said last. Both are journals of lines with checksums. A registration is on the disk before
 //! it is acknowledged, and so is a service's report about itself, but for a failure of the machine;
 //! results of runs are written up to a second late. What configuration files
-//! define is not kept, only what its checks said. Whoever holds the file `lock` is the one agent
+//! define is not kept, only what its checks said. The holder of the file `lock` is the one agent
 //! that may use the directory.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -213,7 +213,7 @@ impl LocalFiles {
         )
     }
 
-    /// The same for what checks say, which may be lost with the machine's power.
+    /// Keeps the results of checks, without a sync: a power failure may lose them.
     ///
     /// # Errors
     /// It cannot be written.
@@ -254,7 +254,7 @@ impl LocalFiles {
     }
 }
 
-/// What was registered at an agent that has not started yet. Nobody else can open it meanwhile.
+/// The registrations of an agent that has not started yet, locked against other agents.
 #[derive(Debug)]
 pub struct Storage(pub(super) Option<(LocalFiles, DiskContent)>);
 

@@ -12,7 +12,7 @@ const NODES_AT_ONCE: u64 = 128;
 /// Longest time until a comparison after a server has joined.
 const AFTER_SERVER_MAX: Duration = Duration::from_secs(2);
 
-/// How many nodes there are, as somebody knows who is asked each time. One by default.
+/// A function that gives the current number of nodes. The default gives one.
 #[derive(Clone)]
 pub struct NodeCount(Arc<dyn Fn() -> usize + Send + Sync>);
 

@@ -11,7 +11,7 @@
 //! | other methods of `ConnectCA` and `PreparedQuery` | `rpc: can't find method X.Y` |
 //! | `KVS`, `Session`, `Txn`, `Intention`, `DiscoveryChain`, `ConfigEntry`, `Operator`, `FederationState`, `AutoEncrypt`, and whatever else | `rpc: can't find service X.Y` |
 //!
-//! Features that are off answer as those of the reference do when they are off, and the stream goes
+//! Features that are off answer as those of Consul do when they are off, and the stream goes
 //! on; agents then do without them. Methods that cannot be found end their stream, as agents expect.
 //! There are no prepared queries, so that none of them is found; a list of them is refused all the
 //! same, because a long poll of a list that never changes would look like a feature.
@@ -99,7 +99,7 @@ fn refusal(methods: &Methods, request: &SnapshotRequest<'_>) -> String {
     }
 }
 
-/// A number as clients of the reference see it: the character that it stands for, in quotes.
+/// A number as clients of Consul see it: the character that it stands for, in quotes.
 fn quoted(number: i64) -> String {
     let character = u32::try_from(number).ok().and_then(char::from_u32);
     let character = character.unwrap_or(char::REPLACEMENT_CHARACTER);

@@ -33,7 +33,7 @@ const SHOWN_MAX: usize = 64;
 /// has written it.
 ///
 /// # Errors
-/// It has no name, or is too long; nobody was told.
+/// It has no name, or is too long; no agent was told.
 pub(super) async fn event_fire(methods: &Methods, call: Call<'_>) -> CallResult {
     let request: EventFireRequest<'_> = decode(call)?;
     let context = methods.context(call)?;
@@ -193,9 +193,9 @@ fn dump<'a>(
 /// `Internal.KeyringOperation`: has the members of both pools do something with their keys (`list`,
 /// `install`, `use`, `remove`), and gives their answers, of the WAN pool first. Only the LAN pool is
 /// asked by a request that another server has passed on, or a list that wants no more. The answer
-/// says of each pool what did not succeed; the request fails only where nobody was asked.
+/// says of each pool what did not succeed; the request fails only where no member was asked.
 ///
-/// Whoever can read the keys can read all gossip and join it. A server's own `keyring` command does
+/// A holder of the keys can read all gossip and join it. A server's own `keyring` command does
 /// not come this way, but over the HTTP API, and client agents refuse it.
 ///
 /// # Errors

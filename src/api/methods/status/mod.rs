@@ -1,4 +1,4 @@
-//! `Status`: who leads, who there is. Answered by every server from what it knows itself, whatever
+//! `Status`: the leader and its peers. Answered by every server from what it knows itself, whatever
 //! datacenter the request names, also without a leader.
 
 use std::time::Duration;

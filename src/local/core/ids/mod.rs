@@ -154,7 +154,7 @@ fn moved(local: &LocalCheck, from: &CheckId, to: &CheckId) -> CheckDefinition {
     }
 }
 
-/// Who has which check id in a set of files.
+/// The owner of each check id in a set of files.
 #[derive(Debug, Default)]
 pub(super) struct FileIds {
     /// Ids that are given, with the service that has them; `None` for checks of the node.
