@@ -58,24 +58,17 @@ keys! {
 }
 
 /// Bounds of the slow path.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, smart_default::SmartDefault)]
 pub struct SlowLimits {
     /// Queries waiting or being worked on; one more gets SERVFAIL at once. Default: 1,024.
+    #[default(1_024)]
     pub queries_max: usize,
     /// Queries being worked on. Default: 64.
+    #[default(64)]
     pub concurrent_max: usize,
     /// A query gets its answer or SERVFAIL within this. Default: 1 s.
+    #[default(Duration::from_secs(1))]
     pub deadline: Duration,
-}
-
-impl Default for SlowLimits {
-    fn default() -> Self {
-        Self {
-            queries_max: 1_024,
-            concurrent_max: 64,
-            deadline: Duration::from_secs(1),
-        }
-    }
 }
 
 impl Config {

@@ -55,32 +55,24 @@ keys! {
 }
 
 /// When the catalog is told.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, smart_default::SmartDefault)]
 pub struct SyncConfig {
     /// Time between two full comparisons in a cluster of up to 128 nodes, and up to as much again.
     /// Default 60 s.
+    #[default(Duration::from_secs(60))]
     pub interval: Duration,
     /// How many nodes there are: more compare less often. Default one.
     pub nodes: NodeCount,
     /// First pause after a failure; it doubles with each further one. Default 100 ms.
+    #[default(Duration::from_millis(100))]
     pub retry_min: Duration,
     /// Longest pause after failures, and up to as much again. Default 15 s.
+    #[default(Duration::from_secs(15))]
     pub retry_max: Duration,
     /// How long a change waits to be in the catalog before it is acknowledged all the same.
     /// Default 250 ms.
+    #[default(Duration::from_millis(250))]
     pub acknowledge_wait: Duration,
-}
-
-impl Default for SyncConfig {
-    fn default() -> Self {
-        Self {
-            interval: Duration::from_secs(60),
-            nodes: NodeCount::default(),
-            retry_min: Duration::from_millis(100),
-            retry_max: Duration::from_secs(15),
-            acknowledge_wait: Duration::from_millis(250),
-        }
-    }
 }
 
 impl Config {

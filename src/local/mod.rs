@@ -26,6 +26,7 @@ mod node;
 mod pending;
 mod probe;
 mod runs;
+mod shared;
 mod state;
 mod sync;
 mod turns;
@@ -62,9 +63,9 @@ use self::gauges::Gauges;
 pub use self::kept::{FileError, OpenError, Storage};
 use self::kept::{LocalFiles, Record};
 pub use self::node::node_entry;
+use self::shared::{Shared, sleep_until};
 pub use self::state::{Health, LocalCheck, LocalState};
 pub use self::sync::NodeCount;
-use self::turns::Weight;
 pub use crate::health::{Mechanism, MechanismError, Report, Settings};
 
 /// How long a report waits for the disk before it is acknowledged all the same.
@@ -93,29 +94,6 @@ pub struct Local {
     keeper: Option<mpsc::Sender<Box<dyn keeper::Change>>>,
 }
 
-#[derive(Debug)]
-struct Shared {
-    core: Mutex<Core>,
-    published: ArcSwap<LocalState>,
-    node: ArcSwap<Node>,
-    node_name: NodeName,
-    acknowledge_wait: Duration,
-    sync_wake: Notify,
-    keep_wake: Notify,
-    report_wake: Notify,
-    servers_wake: Notify,
-    timer_wake: Notify,
-    light_wake: Notify,
-    heavy_wake: Notify,
-    /// Generation up to which the catalog was told.
-    synced: watch::Sender<u64>,
-    /// How many changes of what checks say are on the disk.
-    noted: watch::Sender<u64>,
-    /// Counts changes of services.
-    services_changed: watch::Sender<u64>,
-    gauges: Gauges,
-}
-
 /// Starts the timer of all checks, and the task that keeps the catalog in line.
 ///
 /// # Errors
@@ -142,29 +120,7 @@ pub fn start_on(
     tasks: &Tasks,
 ) -> Result<Local, StartError> {
     config.validate()?;
-    let shared = Arc::new(Shared {
-        core: Mutex::new(Core::new(
-            config.limits.clone(),
-            config.server,
-            config.node.name.clone(),
-            rand::rng().random(),
-        )),
-        published: ArcSwap::default(),
-        node_name: config.node.name.clone(),
-        node: ArcSwap::from_pointee(config.node),
-        acknowledge_wait: config.sync.acknowledge_wait,
-        sync_wake: Notify::new(),
-        keep_wake: Notify::new(),
-        report_wake: Notify::new(),
-        servers_wake: Notify::new(),
-        timer_wake: Notify::new(),
-        light_wake: Notify::new(),
-        heavy_wake: Notify::new(),
-        synced: watch::Sender::new(0),
-        noted: watch::Sender::new(0),
-        services_changed: watch::Sender::new(0),
-        gauges: Gauges::new(metrics),
-    });
+    let shared = Arc::new(Shared::new(&config, metrics));
     let keeper = kept.map(|kept| start_keeper(&shared, kept, metrics, tasks));
     let runner = Arc::new(Runner::new(RunnerConfig::default()));
     runner.allow(config.limits.check_allowed_networks.clone());
@@ -464,75 +420,5 @@ impl Local {
         let told = synced.wait_for(|synced| *synced >= generation);
         // Past the wait the change stands all the same, and stays on its way.
         drop(tokio::time::timeout(self.shared.acknowledge_wait, told).await);
-    }
-}
-
-impl Shared {
-    fn core(&self) -> MutexGuard<'_, Core> {
-        self.core.lock().expect("no holder of this lock panics")
-    }
-
-    /// Changes the core and publishes; the generation to wait for where the catalog is to be told.
-    fn change<T>(&self, change: impl FnOnce(&mut Core, Instant) -> T) -> (T, Option<u64>) {
-        let mut core = self.core();
-        let (generation, next) = (core.generation(), core.next());
-        let result = change(&mut core, clock::now());
-        self.publish(&mut core);
-        if core.next() != next {
-            self.timer_wake.notify_one();
-        }
-        for weight in [Weight::Light, Weight::Heavy] {
-            if core.has_turns(weight) {
-                self.turn_wake(weight).notify_one();
-            }
-        }
-        if core.has_changes() {
-            self.keep_wake.notify_one();
-        }
-        let told = core.generation();
-        drop(core);
-        if told == generation {
-            return (result, None);
-        }
-        self.sync_wake.notify_one();
-        (result, Some(told))
-    }
-
-    /// Wakes the task that starts the runs of this weight.
-    fn turn_wake(&self, weight: Weight) -> &Notify {
-        match weight {
-            Weight::Light => &self.light_wake,
-            Weight::Heavy => &self.heavy_wake,
-        }
-    }
-
-    fn publish(&self, core: &mut Core) {
-        self.gauges.show(core);
-        let (new, old) = (core.state(), self.published.load());
-        let services_differ = !new.services.ptr_eq(&old.services);
-        if services_differ || !new.checks.ptr_eq(&old.checks) {
-            self.published.store(Arc::new(new.clone()));
-        }
-        if services_differ {
-            self.services_changed.send_modify(|count| *count += 1);
-        }
-    }
-
-    /// Calls the core whenever a deadline of any check is reached.
-    async fn keep_time(&self) {
-        loop {
-            let next = self.core().next();
-            tokio::select! {
-                () = self.timer_wake.notified() => {}
-                () = sleep_until(next) => drop(self.change(Core::tick)),
-            }
-        }
-    }
-}
-
-async fn sleep_until(deadline: Option<Instant>) {
-    match deadline {
-        Some(deadline) => tokio::time::sleep_until(deadline).await,
-        None => std::future::pending().await,
     }
 }

@@ -4,6 +4,8 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use strum::{Display, EnumString, IntoStaticStr};
+
 use super::{CheckId, Rest, ServiceId};
 
 /// Id of the check that the servers keep on every member: whether its agent is alive.
@@ -15,7 +17,8 @@ pub const NODE_MAINTENANCE: &str = "_node_maintenance";
 pub const SERVICE_MAINTENANCE: &str = "_service_maintenance:";
 
 /// Health as a check reports it, best first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Display, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum Status {
     /// All is well.
     Passing,
@@ -36,11 +39,7 @@ pub struct StatusError {
 impl Status {
     /// `passing`, `warning` or `critical`.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Passing => "passing",
-            Self::Warning => "warning",
-            Self::Critical => "critical",
-        }
+        self.into()
     }
 }
 
@@ -58,17 +57,13 @@ impl FromStr for Status {
     }
 }
 
-impl fmt::Display for Status {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(self.as_str())
-    }
-}
-
 /// How a check is carried out.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, EnumString, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum CheckType {
     /// Not known: registered at the catalog, or by configuration.
     #[default]
+    #[strum(serialize = "")]
     Unknown,
     /// The service reports by itself within a time to live.
     Ttl,
@@ -83,6 +78,7 @@ pub enum CheckType {
     /// gRPC health protocol.
     Grpc,
     /// HTTP/2 ping.
+    #[strum(serialize = "h2ping")]
     H2Ping,
     /// Program inside a container.
     Docker,
@@ -95,41 +91,14 @@ pub enum CheckType {
 }
 
 impl CheckType {
-    const ALL: [Self; 11] = [
-        Self::Ttl,
-        Self::Http,
-        Self::Tcp,
-        Self::Udp,
-        Self::Script,
-        Self::Grpc,
-        Self::H2Ping,
-        Self::Docker,
-        Self::OsService,
-        Self::Alias,
-        Self::Maintenance,
-    ];
-
     /// The type that an agent calls by this name; `None` for another name.
     pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|known| known.as_str() == name)
+        name.parse().ok().filter(|known| *known != Self::Unknown)
     }
 
     /// The name on the API; empty when unknown.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Unknown => "",
-            Self::Ttl => "ttl",
-            Self::Http => "http",
-            Self::Tcp => "tcp",
-            Self::Udp => "udp",
-            Self::Script => "script",
-            Self::Grpc => "grpc",
-            Self::H2Ping => "h2ping",
-            Self::Docker => "docker",
-            Self::OsService => "os_service",
-            Self::Alias => "alias",
-            Self::Maintenance => "maintenance",
-        }
+        self.into()
     }
 }
 

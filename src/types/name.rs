@@ -231,7 +231,7 @@ name! {
 
 /// Name of a datacenter: one DNS label in lower case, 1 to 63 octets (RFC 1035 §2.3.4) of
 /// letters, digits, `-` and `_`.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, derive_more::Display)]
 pub struct Datacenter(Arc<str>);
 
 /// A text names no datacenter. Nothing was changed.
@@ -271,12 +271,6 @@ impl FromStr for Datacenter {
             }),
             octets => Err(DatacenterError::Length { octets }),
         }
-    }
-}
-
-impl fmt::Display for Datacenter {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(&self.0)
     }
 }
 

@@ -5,7 +5,8 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 /// A range of addresses, as in `10.0.0.0/8`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{address}/{prefix}")]
 pub struct Network {
     /// First address.
     pub address: IpAddr,
@@ -48,12 +49,6 @@ impl FromStr for Network {
             return Err(invalid());
         }
         Ok(Self { address, prefix })
-    }
-}
-
-impl fmt::Display for Network {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}/{}", self.address, self.prefix)
     }
 }
 

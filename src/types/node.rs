@@ -7,7 +7,7 @@ use std::str::FromStr;
 use super::{Address, Meta, NodeName};
 
 /// A node's identity, which survives renaming: a UUID (RFC 9562).
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display)]
 pub struct NodeId(uuid::Uuid);
 
 /// The text is no UUID; nothing was changed.
@@ -52,11 +52,6 @@ impl FromStr for NodeId {
     }
 }
 
-impl fmt::Display for NodeId {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(formatter)
-    }
-}
 impl fmt::Debug for NodeId {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(formatter)

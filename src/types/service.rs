@@ -9,11 +9,13 @@ use super::{Address, Meta, Rest, ServiceId, ServiceName};
 pub const SERVERS_SERVICE: &str = "consul";
 
 /// DNS weights of an instance (RFC 2782): which one is answered depends on its checks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, smart_default::SmartDefault)]
 pub struct Weights {
     /// Weight while all checks pass: 1 to 65,535.
+    #[default(1)]
     pub passing: u16,
     /// Weight while any check warns: 0 to 65,535.
+    #[default(1)]
     pub warning: u16,
 }
 
@@ -38,15 +40,6 @@ impl Weights {
             (..=0, ..) => Err(WeightsError::Passing),
             (_, Ok(passing), Ok(warning)) => Ok(Self { passing, warning }),
             _ => Err(WeightsError::Range),
-        }
-    }
-}
-
-impl Default for Weights {
-    fn default() -> Self {
-        Self {
-            passing: 1,
-            warning: 1,
         }
     }
 }
