@@ -15,7 +15,7 @@ use crate::types::Datacenter;
 /// Rows that are encoded without a turn: about a millisecond.
 const SMALL_ROWS_MAX: usize = 200;
 /// Usual size of a row on the agent RPC, in octets.
-const ROW_OCTETS: usize = 1_000;
+pub(super) const ROW_OCTETS: usize = 1_000;
 
 /// The rows of an answer, made one by one.
 pub(crate) struct RowIter<'a, M: Read>(Box<dyn Iterator<Item = M::Row<'a>> + 'a>);

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::answer::RowIter;
+use super::answer::{ROW_OCTETS, RowIter};
 use super::call::Api;
 use super::error::MethodError;
 use super::method::{Lookup, Read, Write};
@@ -104,7 +104,9 @@ pub(super) fn decode<'a, T: Decode<'a>>(call: Call<'a>) -> Result<T, Fault> {
 
 /// Writes one map with sorted keys: the fields of `meta`, and the rows among them.
 fn encode_answer<M: Read>(meta: ReadMeta, rows: RowIter<'_, M>) -> Vec<u8> {
-    let (meta, mut fields, mut out) = (QueryMeta::from(meta), Vec::new(), Vec::new());
+    let (meta, mut fields) = (QueryMeta::from(meta), Vec::new());
+    // Room for a few rows saves a small answer nine reallocations.
+    let mut out = Vec::with_capacity(4 * ROW_OCTETS);
     meta.give(&mut fields);
     let (before, after) = fields.split_at(fields.partition_point(|(key, _)| *key < M::FIELD));
     let mut writer = Writer::old(&mut out);

@@ -126,6 +126,7 @@ impl<'b> Writer<'b> {
     }
 
     /// A value that is written already.
+    #[inline]
     pub fn raw(&mut self, value: &[u8]) {
         self.out.extend_from_slice(value);
     }

@@ -84,7 +84,7 @@ macro_rules! record {
                 // The compiler sorts the keys: long answers spend their time here.
                 for place in 0..KEYS.len() {
                     $(if place == const { record::rank(KEYS, $key) } && $field {
-                        writer.text($key);
+                        writer.raw(const { &record::key::<{ $key.len() + 1 }>($key) });
                         Encode::write(&self.$field, writer);
                     } else)* {}
                 }
@@ -165,4 +165,12 @@ const fn is_before(mut one: &[u8], mut other: &[u8]) -> bool {
         (one, other) = (one_rest, other_rest);
     }
     one.is_empty() && !other.is_empty()
+}
+
+/// Encodes a key while compiling, so that writing it is one copy of a known length.
+pub(crate) const fn key<const OCTETS: usize>(key: &str) -> [u8; OCTETS] {
+    assert!(key.len() < 32, "a longer key is no fixstr");
+    let mut encoded = [0xa0 | key.len().to_le_bytes()[0]; OCTETS];
+    encoded.split_at_mut(1).1.copy_from_slice(key.as_bytes());
+    encoded
 }

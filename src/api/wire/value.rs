@@ -2,6 +2,8 @@
 
 use std::borrow::Cow;
 
+use itertools::Itertools as _;
+
 use crate::msgpack::{ReadError, Reader, Writer};
 use crate::store::catalog::fragment::{ENTRY_WEIGHT, FragmentError, WEIGHT_MAX};
 
@@ -140,7 +142,9 @@ pub(crate) trait Fields<'a>: Default {
 
 impl<'a> Decode<'a> for Text<'a> {
     fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
-        Ok(String::from_utf8_lossy(reader.octets()?))
+        let octets = reader.octets()?;
+        // The strict function is the faster one.
+        Ok(str::from_utf8(octets).map_or_else(|_| String::from_utf8_lossy(octets), Self::from))
     }
 }
 
@@ -302,12 +306,16 @@ impl<'a, T: Decode<'a>> Decode<'a> for Map<'a, T> {
 
 impl<T: Encode> Encode for Map<'_, T> {
     fn write(&self, writer: &mut Writer<'_>) {
-        let mut pairs: Vec<&(Text<'_>, T)> = self.0.iter().collect();
-        pairs.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
-        writer.map(pairs.len());
-        for (key, value) in pairs {
+        writer.map(self.0.len());
+        let write = |(key, value): &(Text<'_>, T)| {
             writer.text(key);
             value.write(writer);
+        };
+        // The maps of the catalog are sorted already.
+        if self.0.is_sorted_by_key(|(key, _)| key) {
+            self.0.iter().for_each(write);
+        } else {
+            self.0.iter().sorted_by_key(|(key, _)| key).for_each(write);
         }
     }
 }
