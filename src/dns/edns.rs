@@ -1,7 +1,7 @@
 //! EDNS (RFC 6891): what the OPT record of a query says, and the extended errors (RFC 8914) that
 //! the one of an answer carries. `encode` writes it.
 
-use std::fmt::{self, Write};
+use crate::types::ShortText;
 
 /// Option code of the client subnet (RFC 7871 §6).
 const OPTION_SUBNET: u16 = 8;
@@ -135,40 +135,8 @@ impl Code {
     }
 }
 
-/// Why nothing was answered, in words for people; no allocation.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Text {
-    octets: [u8; TEXT_OCTETS_MAX],
-    length: usize,
-}
-
-impl Text {
-    /// What `arguments` say, cut at the longest text.
-    pub(super) fn new(arguments: fmt::Arguments<'_>) -> Self {
-        let mut text = Self {
-            octets: [0; TEXT_OCTETS_MAX],
-            length: 0,
-        };
-        // Too long a text is cut and so still says how it starts.
-        let _ = text.write_fmt(arguments);
-        text
-    }
-
-    /// The text in UTF-8 (all of herald's are ASCII).
-    pub(super) fn octets(&self) -> &[u8] {
-        self.octets.get(..self.length).unwrap_or_default()
-    }
-}
-
-impl Write for Text {
-    fn write_str(&mut self, part: &str) -> fmt::Result {
-        let end = self.length + part.len();
-        let place = self.octets.get_mut(self.length..end).ok_or(fmt::Error)?;
-        place.copy_from_slice(part.as_bytes());
-        self.length = end;
-        Ok(())
-    }
-}
+/// EXTRA-TEXT of an extended error, for people.
+pub(super) type Text = ShortText<TEXT_OCTETS_MAX>;
 
 #[cfg(test)]
 mod tests {

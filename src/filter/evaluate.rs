@@ -1,19 +1,13 @@
 //! Asks rows whether they fulfil a filter. Nothing here can fail any more: `resolve` has checked
 //! that each condition suits its field.
 
-use regex::Regex;
+use super::field::{Part, Row, SelectorTarget};
+use super::pattern::Pattern;
+use super::row::Value;
+use super::syntax::Expression;
 
-use super::field::{Part, SelectorTarget};
-use super::row::{Row, Value};
-
-/// A resolved expression.
-#[derive(Clone, Debug)]
-pub(super) enum Test {
-    All(Box<[Test]>),
-    Any(Box<[Test]>),
-    Not(Box<Test>),
-    Condition(Box<Condition>),
-}
+/// An expression whose conditions are tied to fields.
+pub(super) type Test = Expression<Box<Condition>>;
 
 /// One condition on one field.
 #[derive(Clone, Debug)]
@@ -29,7 +23,7 @@ pub(super) enum Comparison {
     Text(Box<str>),
     Number(i64),
     Switch(bool),
-    Matches(Regex),
+    Matches(Pattern),
     In(Box<str>),
     Empty,
 }
@@ -44,22 +38,9 @@ impl Test {
             Self::Condition(condition) => condition.holds(row),
         }
     }
-
-    /// Whether any of its conditions is such.
-    pub(super) fn any(&self, such: &dyn Fn(&Condition) -> bool) -> bool {
-        match self {
-            Self::All(tests) | Self::Any(tests) => tests.iter().any(|test| test.any(such)),
-            Self::Not(test) => test.any(such),
-            Self::Condition(condition) => such(condition),
-        }
-    }
 }
 
 impl Condition {
-    pub(super) fn is_expression(&self) -> bool {
-        matches!(self.comparison, Comparison::Matches(_))
-    }
-
     fn holds<R: Row>(&self, row: &R) -> bool {
         let field = self.selected.field;
         if self.selected.each {
@@ -119,7 +100,7 @@ impl Comparison {
 fn text_of<'a>(value: &'a Value<'_>) -> Option<&'a str> {
     match value {
         Value::Text(text) => Some(text),
-        Value::Short(short) => Some(short.as_str()),
+        Value::Short(short) => std::str::from_utf8(short.octets()).ok(),
         _ => None,
     }
 }

@@ -1,6 +1,27 @@
 //! The fields that rows have, and under which selectors each kind of row shows them.
 
+use crate::types::{ShortText, TaggedAddresses};
+
+use super::row::{CatalogRow, CheckRow, HealthRow, NodeRow, ServiceRow, Value, check_row};
 use super::syntax::Selector;
+
+/// Stands for the places of a service that has none.
+static NO_PLACES: TaggedAddresses = TaggedAddresses::new();
+
+/// Something that a filter takes or leaves.
+pub trait Row {
+    /// Which selectors it has.
+    const KIND: RowKind;
+
+    /// The value of one of its fields; [`Value::Nothing`] for one that it does not have.
+    fn value(&self, field: Field) -> Value<'_>;
+
+    /// Whether `holds` for any of its checks, where it has a list of them.
+    fn any_check(&self, holds: impl Fn(&CheckRow<'_>) -> bool) -> bool {
+        let _ = holds;
+        false
+    }
+}
 
 /// A field of a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -13,57 +34,11 @@ pub enum Field {
     Check(CheckField),
     /// All checks of the row.
     Checks,
-    /// Of the service mesh: known to clients, but without content here.
-    Mesh(Kind),
-}
-
-/// A field of a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names are those of the API")]
-pub enum NodeField {
-    Id,
-    Name,
-    Address,
-    Datacenter,
-    TaggedAddresses,
-    Meta,
-}
-
-/// A field of a service instance.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names are those of the API")]
-pub enum ServiceField {
-    Id,
-    Name,
-    Tags,
-    Address,
-    TaggedAddresses,
-    Meta,
-    Port,
-    WeightPassing,
-    WeightWarning,
-    EnableTagOverride,
-}
-
-/// A field of a check.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the names are those of the API")]
-pub enum CheckField {
-    Node,
-    Id,
-    Name,
-    Status,
-    Notes,
-    Output,
-    ServiceId,
-    ServiceName,
-    ServiceTags,
-    Type,
 }
 
 /// What a field holds, and so what it can be asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub(super) enum Kind {
     /// `== != in contains matches`; `in` and `contains` look for a part of the text.
     Text,
     /// `== !=`
@@ -97,102 +72,144 @@ pub enum RowKind {
     Health,
 }
 
-type Column = (&'static str, Field);
+/// Declares the fields of a row: for each its variant, its selector, its [`Kind`] and its value.
+/// The variants make reading a field one `match`, which is inlined where a function pointer is not.
+macro_rules! fields {
+    ($kind:ident: $fields:ident of $row:ident: $type:ident {
+        $($field:ident $name:literal: $holds:ident = $value:expr,)*
+    }) => {
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum $fields { $($field),* }
 
-const NODE: &[Column] = &[
-    ("ID", Field::Node(NodeField::Id)),
-    ("Node", Field::Node(NodeField::Name)),
-    ("Address", Field::Node(NodeField::Address)),
-    ("Datacenter", Field::Node(NodeField::Datacenter)),
-    ("TaggedAddresses", Field::Node(NodeField::TaggedAddresses)),
-];
-const NODE_META: &[Column] = &[("Meta", Field::Node(NodeField::Meta))];
-const SERVICE_NAME: &[Column] = &[("Service", Field::Service(ServiceField::Name))];
-const SERVICE: &[Column] = &[
-    ("ID", Field::Service(ServiceField::Id)),
-    ("Kind", Field::Mesh(Kind::Text)),
-    ("Tags", Field::Service(ServiceField::Tags)),
-    ("Address", Field::Service(ServiceField::Address)),
-    (
-        "TaggedAddresses",
-        Field::Service(ServiceField::TaggedAddresses),
-    ),
-    ("Meta", Field::Service(ServiceField::Meta)),
-    ("Port", Field::Service(ServiceField::Port)),
-    (
-        "Weights.Passing",
-        Field::Service(ServiceField::WeightPassing),
-    ),
-    (
-        "Weights.Warning",
-        Field::Service(ServiceField::WeightWarning),
-    ),
-    (
-        "EnableTagOverride",
-        Field::Service(ServiceField::EnableTagOverride),
-    ),
-    ("Proxy.DestinationServiceName", Field::Mesh(Kind::Text)),
-    ("Proxy.DestinationServiceID", Field::Mesh(Kind::Text)),
-    ("Proxy.LocalServiceAddress", Field::Mesh(Kind::Text)),
-    ("Proxy.LocalServicePort", Field::Mesh(Kind::Number)),
-    ("Proxy.Upstreams", Field::Mesh(Kind::List)),
-    ("Proxy.MeshGateway.Mode", Field::Mesh(Kind::Text)),
-    ("Proxy.Expose.Checks", Field::Mesh(Kind::Switch)),
-    ("Proxy.Expose.Paths", Field::Mesh(Kind::List)),
-    ("Connect.Native", Field::Mesh(Kind::Switch)),
-];
-const CHECK: &[Column] = &[
-    ("Node", Field::Check(CheckField::Node)),
-    ("CheckID", Field::Check(CheckField::Id)),
-    ("Name", Field::Check(CheckField::Name)),
-    ("Status", Field::Check(CheckField::Status)),
-    ("Notes", Field::Check(CheckField::Notes)),
-    ("Output", Field::Check(CheckField::Output)),
-    ("ServiceID", Field::Check(CheckField::ServiceId)),
-    ("ServiceName", Field::Check(CheckField::ServiceName)),
-    ("ServiceTags", Field::Check(CheckField::ServiceTags)),
-    ("Type", Field::Check(CheckField::Type)),
-];
+        impl<'a> $type<'a> {
+            const COLUMNS: &'static [(&'static str, Field, Kind)] =
+                &[$(($name, Field::$kind($fields::$field), Kind::$holds)),*];
 
-impl RowKind {
-    /// Columns, each list with what their names begin with here.
-    fn columns(self) -> &'static [(&'static str, &'static [Column])] {
-        match self {
-            Self::Node => &[("", NODE), ("", NODE_META)],
-            Self::Service => &[("", SERVICE), ("", SERVICE_NAME)],
-            Self::Check => &[("", CHECK)],
-            Self::Catalog => &[
-                ("", NODE),
-                ("Node", NODE_META),
-                ("Service", SERVICE),
-                ("", &[("ServiceName", Field::Service(ServiceField::Name))]),
-            ],
-            Self::Health => &[
-                ("Node.", NODE),
-                ("Node.", NODE_META),
-                ("Service.", SERVICE),
-                ("Service.", SERVICE_NAME),
-                ("", &[("Checks", Field::Checks)]),
-                ("Checks.", CHECK),
-            ],
+            /// The value of a field, borrowed from the catalog and not from this row.
+            fn value_of(&self, field: Field) -> Value<'a> {
+                let $row = self;
+                match field {
+                    $(Field::$kind($fields::$field) => $value,)*
+                    _ => Value::Nothing,
+                }
+            }
+        }
+
+        impl Row for $type<'_> {
+            const KIND: RowKind = RowKind::$kind;
+
+            fn value(&self, field: Field) -> Value<'_> {
+                self.value_of(field)
+            }
+        }
+    };
+}
+
+fields!(Node: NodeField of row: NodeRow {
+    Id "ID": Text = match row.node.id {
+        Some(id) => Value::Short(ShortText::new(format_args!("{id}"))),
+        None => Value::Text(""),
+    },
+    Name "Node": Text = Value::Text(row.node.name.as_str()),
+    Address "Address": Text = Value::from(&row.node.address),
+    Datacenter "Datacenter": Text = Value::Text(row.datacenter.as_str()),
+    TaggedAddresses "TaggedAddresses": Pairs = Value::Addresses(&row.node.tagged_addresses),
+    Meta "Meta": Pairs = Value::Meta(&row.node.meta),
+});
+
+fields!(Service: ServiceField of row: ServiceRow {
+    Id "ID": Text = Value::Text(row.0.id.as_str()),
+    Name "Service": Text = Value::Text(row.0.name.as_str()),
+    Tags "Tags": Texts = Value::Texts(&row.0.tags),
+    Address "Address": Text = Value::from(&row.0.address),
+    TaggedAddresses "TaggedAddresses": Places =
+        Value::Places(row.0.tagged_addresses.as_deref().unwrap_or(&NO_PLACES)),
+    Meta "Meta": Pairs = Value::Meta(&row.0.meta),
+    Port "Port": Number = Value::Number(row.0.port.into()),
+    WeightPassing "Weights.Passing": Number = Value::Number(row.0.weights.passing.into()),
+    WeightWarning "Weights.Warning": Number = Value::Number(row.0.weights.warning.into()),
+    EnableTagOverride "EnableTagOverride": Switch = Value::Switch(row.0.enable_tag_override),
+    // The service mesh: clients know these fields, which have no content here.
+    Kind "Kind": Text = Value::Text(""),
+    DestinationName "Proxy.DestinationServiceName": Text = Value::Text(""),
+    DestinationId "Proxy.DestinationServiceID": Text = Value::Text(""),
+    LocalAddress "Proxy.LocalServiceAddress": Text = Value::Text(""),
+    LocalPort "Proxy.LocalServicePort": Number = Value::Number(0),
+    Upstreams "Proxy.Upstreams": List = Value::List { is_empty: true },
+    GatewayMode "Proxy.MeshGateway.Mode": Text = Value::Text(""),
+    ExposeChecks "Proxy.Expose.Checks": Switch = Value::Switch(false),
+    ExposePaths "Proxy.Expose.Paths": List = Value::List { is_empty: true },
+    Native "Connect.Native": Switch = Value::Switch(false),
+});
+
+fields!(Check: CheckField of row: CheckRow {
+    Node "Node": Text = Value::Text(row.node),
+    Id "CheckID": Text = Value::Text(row.check.id.as_str()),
+    Name "Name": Text = Value::Text(&row.check.name),
+    Status "Status": Text = Value::Text(row.check.status.as_str()),
+    Notes "Notes": Text = Value::Text(&row.check.notes),
+    Output "Output": Text = Value::Text(&row.check.output),
+    ServiceId "ServiceID": Text =
+        Value::Text(row.check.service_id.as_ref().map_or("", |id| id.as_str())),
+    ServiceName "ServiceName": Text = Value::Text(row.service_name),
+    ServiceTags "ServiceTags": Texts = Value::Texts(row.service_tags),
+    Type "Type": Text = Value::Text(row.check.check_type.as_str()),
+});
+
+impl Row for CatalogRow<'_> {
+    const KIND: RowKind = RowKind::Catalog;
+
+    fn value(&self, field: Field) -> Value<'_> {
+        match field {
+            Field::Node(_) => self.node.value(field),
+            _ => self.service.value(field),
         }
     }
 }
 
-impl Field {
-    /// What the field holds.
-    pub(super) fn kind(self) -> Kind {
-        use {CheckField as C, NodeField as N, ServiceField as S};
-        match self {
-            Self::Node(N::TaggedAddresses | N::Meta) | Self::Service(S::Meta) => Kind::Pairs,
-            Self::Service(S::TaggedAddresses) => Kind::Places,
-            Self::Service(S::Tags) | Self::Check(C::ServiceTags) => Kind::Texts,
-            Self::Service(S::Port | S::WeightPassing | S::WeightWarning) => Kind::Number,
-            Self::Service(S::EnableTagOverride) => Kind::Switch,
-            Self::Node(_) | Self::Service(_) | Self::Check(_) => Kind::Text,
-            Self::Checks => Kind::List,
-            Self::Mesh(kind) => kind,
+impl Row for HealthRow<'_> {
+    const KIND: RowKind = RowKind::Health;
+
+    fn value(&self, field: Field) -> Value<'_> {
+        match field {
+            Field::Node(_) => {
+                let (node, datacenter) = (&*self.node.node, self.datacenter);
+                NodeRow { node, datacenter }.value_of(field)
+            }
+            Field::Checks => {
+                let mut of_node = self.node.node_checks();
+                let is_empty = self.instance.checks.is_empty() && of_node.next().is_none();
+                Value::List { is_empty }
+            }
+            _ => ServiceRow(&self.instance.service).value_of(field),
         }
+    }
+
+    fn any_check(&self, holds: impl Fn(&CheckRow<'_>) -> bool) -> bool {
+        let row = |check, owner| check_row(self.node, check, owner);
+        let mut of_node = self.node.node_checks();
+        let mut own = self.instance.checks.iter();
+        of_node.any(|entry| holds(&row(&entry.check, None)))
+            || own.any(|entry| holds(&row(&entry.check, Some(self.instance))))
+    }
+}
+
+impl RowKind {
+    /// The selector under which these rows show the field called `name`, if they have it.
+    fn selector(self, field: Field, name: &str) -> Option<String> {
+        Some(match (self, field) {
+            (Self::Catalog, Field::Node(NodeField::Meta)) => "NodeMeta".to_owned(),
+            (Self::Catalog, Field::Service(ServiceField::Name)) => "ServiceName".to_owned(),
+            (Self::Catalog, Field::Service(_)) => format!("Service{name}"),
+            (Self::Health, Field::Node(_)) => format!("Node.{name}"),
+            (Self::Health, Field::Service(_)) => format!("Service.{name}"),
+            (Self::Health, Field::Check(_)) => format!("Checks.{name}"),
+            (Self::Node | Self::Catalog, Field::Node(_))
+            | (Self::Service, Field::Service(_))
+            | (Self::Check, Field::Check(_))
+            | (Self::Health, Field::Checks) => name.to_owned(),
+            _ => return None,
+        })
     }
 }
 
@@ -201,6 +218,8 @@ impl Field {
 pub(super) struct SelectorTarget {
     pub(super) field: Field,
     pub(super) part: Part,
+    /// The type of that part.
+    pub(super) kind: Kind,
     /// Whether a row has several of them, of which any may fulfil a condition.
     pub(super) each: bool,
 }
@@ -218,59 +237,29 @@ pub(super) enum Part {
 }
 
 impl SelectorTarget {
-    /// What `selector` leads to in rows of this kind; `None` if nowhere.
-    pub(super) fn find(kind: RowKind, selector: &Selector) -> Option<Self> {
-        let lists = kind.columns().iter();
-        let columns = lists.flat_map(|(prefix, columns)| {
-            columns.iter().map(move |(name, field)| {
-                let full = format!("{prefix}{name}");
-                (full, *field)
+    /// Looks `selector` up in rows of this kind.
+    pub(super) fn find(rows: RowKind, selector: &Selector) -> Option<Self> {
+        let checks = [("Checks", Field::Checks, Kind::List)];
+        let columns = [NodeRow::COLUMNS, ServiceRow::COLUMNS, CheckRow::COLUMNS];
+        let mut columns = columns.into_iter().flatten().chain(&checks);
+        let parts: Vec<&str> = selector.0.iter().map(String::as_str).collect();
+        columns.find_map(|&(name, field, kind)| {
+            let name = rows.selector(field, name)?;
+            let name: Vec<&str> = name.split('.').collect();
+            let (part, kind) = match (kind, parts.strip_prefix(name.as_slice())?) {
+                (_, []) => (Part::Whole, kind),
+                (Kind::Pairs, &[key]) => (Part::Key(key.into()), Kind::Text),
+                (Kind::Places, &[key]) => (Part::Key(key.into()), Kind::Place),
+                (Kind::Places, &[key, "Address"]) => (Part::KeyAddress(key.into()), Kind::Text),
+                (Kind::Places, &[key, "Port"]) => (Part::KeyPort(key.into()), Kind::Number),
+                _ => return None,
+            };
+            Some(Self {
+                field,
+                part,
+                kind,
+                each: rows == RowKind::Health && matches!(field, Field::Check(_)),
             })
-        });
-        let mut found = columns.filter_map(|(name, field)| {
-            let rest = below(&selector.0, &name)?;
-            let part = Part::of(field.kind(), rest)?;
-            let each = kind == RowKind::Health && matches!(field, Field::Check(_));
-            Some(Self { field, part, each })
-        });
-        found.next()
-    }
-
-    /// What is compared.
-    pub(super) fn kind(&self) -> Kind {
-        match (&self.part, self.field.kind()) {
-            (Part::Whole, kind) => kind,
-            (Part::Key(_), Kind::Places) => Kind::Place,
-            (Part::Key(_) | Part::KeyAddress(_), _) => Kind::Text,
-            (Part::KeyPort(_), _) => Kind::Number,
-        }
-    }
-}
-
-/// What of the selector is left after the dotted `name`.
-fn below<'a>(selector: &'a [String], name: &str) -> Option<&'a [String]> {
-    let mut rest = selector;
-    for part in name.split('.') {
-        let (first, after) = rest.split_first()?;
-        if first != part {
-            return None;
-        }
-        rest = after;
-    }
-    Some(rest)
-}
-
-impl Part {
-    fn of(kind: Kind, rest: &[String]) -> Option<Self> {
-        let boxed = |key: &String| key.as_str().into();
-        match (kind, rest) {
-            (_, []) => Some(Self::Whole),
-            (Kind::Pairs | Kind::Places, [key]) => Some(Self::Key(boxed(key))),
-            (Kind::Places, [key, member]) if member == "Address" => {
-                Some(Self::KeyAddress(boxed(key)))
-            }
-            (Kind::Places, [key, member]) if member == "Port" => Some(Self::KeyPort(boxed(key))),
-            _ => None,
-        }
+        })
     }
 }

@@ -3,10 +3,6 @@
 //! A selector is one token, since no space may stand inside of it. What begins no token at all is
 //! one too ([`Token::Unknown`]): only the parser knows what it would have taken instead.
 
-use std::fmt;
-use std::iter::Peekable;
-use std::str::CharIndices;
-
 /// A place in the text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Position {
@@ -19,55 +15,28 @@ pub struct Position {
 }
 
 /// The text breaks the grammar: where, and what would have followed it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}:{} ({}): {problem}", position.line, position.column, position.offset)]
 pub struct SyntaxError {
     /// Where.
     pub position: Position,
-    problem: Problem,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Problem {
-    /// One of these should be there.
-    Expected(&'static [&'static str]),
-    /// Something else, in words.
-    Other(String),
+    problem: String,
 }
 
 impl SyntaxError {
     /// One of `tokens` should be at `position`.
-    pub(super) fn expected(position: Position, tokens: &'static [&'static str]) -> Self {
-        let problem = Problem::Expected(tokens);
-        Self { position, problem }
+    pub(super) fn expected(position: Position, tokens: &[&str]) -> Self {
+        let tokens = match tokens {
+            [first @ .., last] if !first.is_empty() => format!("{} or {last}", first.join(", ")),
+            tokens => tokens.concat(),
+        };
+        Self::other(position, format!("no match found, expected: {tokens}"))
     }
 
-    /// What is wrong at `position` in words.
+    /// Any other fault at `position`, in words.
     pub(super) fn other(position: Position, text: impl Into<String>) -> Self {
-        let problem = Problem::Other(text.into());
+        let problem = text.into();
         Self { position, problem }
-    }
-}
-
-impl std::error::Error for SyntaxError {}
-
-impl fmt::Display for SyntaxError {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Position {
-            line,
-            column,
-            offset,
-        } = self.position;
-        write!(formatter, "{line}:{column} ({offset}): ")?;
-        match &self.problem {
-            Problem::Other(text) => formatter.write_str(text),
-            Problem::Expected([first @ .., last]) if !first.is_empty() => {
-                let first = first.join(", ");
-                write!(formatter, "no match found, expected: {first} or {last}")
-            }
-            Problem::Expected(tokens) => {
-                write!(formatter, "no match found, expected: {}", tokens.concat())
-            }
-        }
     }
 }
 
@@ -95,21 +64,19 @@ pub(super) enum Token {
 
 /// Where the next token begins.
 pub(super) struct Lexer<'a> {
-    letters: Peekable<CharIndices<'a>>,
+    text: &'a str,
     position: Position,
-    end: usize,
 }
 
 impl<'a> Lexer<'a> {
     pub(super) fn new(text: &'a str) -> Self {
         Self {
-            letters: text.char_indices().peekable(),
+            text,
             position: Position {
                 line: 1,
                 column: 1,
                 offset: 0,
             },
-            end: text.len(),
         }
     }
 
@@ -118,9 +85,7 @@ impl<'a> Lexer<'a> {
     /// # Errors
     /// A token that begins like one and does not end like it.
     pub(super) fn next(&mut self) -> Result<(Token, Position), SyntaxError> {
-        while self.peek().is_some_and(is_space) {
-            self.take();
-        }
+        self.take_while(is_space);
         let start = self.position;
         let Some(letter) = self.peek() else {
             return Ok((Token::End, start));
@@ -240,9 +205,8 @@ impl<'a> Lexer<'a> {
 
     /// What a backslash at `position` and the letters after it stand for.
     fn escaped(&mut self, position: Position) -> Result<char, SyntaxError> {
-        let letter = self.take();
-        let digits = match letter {
-            Some('"' | '\\') => return Ok(letter.unwrap_or('\\')),
+        let digits = match self.take() {
+            Some(letter @ ('"' | '\\')) => return Ok(letter),
             Some('a') => return Ok('\x07'),
             Some('b') => return Ok('\x08'),
             Some('f') => return Ok('\x0c'),
@@ -280,20 +244,19 @@ impl<'a> Lexer<'a> {
         Ok(())
     }
 
-    fn peek(&mut self) -> Option<char> {
-        self.letters.peek().map(|(_, letter)| *letter)
+    fn peek(&self) -> Option<char> {
+        self.text.get(self.position.offset..)?.chars().next()
     }
 
     fn take(&mut self) -> Option<char> {
-        let (_, letter) = self.letters.next()?;
+        let letter = self.peek()?;
         if letter == '\n' {
             self.position.line += 1;
             self.position.column = 1;
         } else {
             self.position.column += 1;
         }
-        let next = self.letters.peek();
-        self.position.offset = next.map_or(self.end, |(offset, _)| *offset);
+        self.position.offset += letter.len_utf8();
         Some(letter)
     }
 

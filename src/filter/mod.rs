@@ -36,11 +36,9 @@ mod tests;
 use self::evaluate::Test;
 use self::lexer::SyntaxError;
 
-pub use self::field::{CheckField, Field, NodeField, RowKind, ServiceField};
+pub use self::field::{Row, RowKind};
 pub use self::pattern::{Pattern, PatternError};
-pub use self::row::{
-    CatalogRow, CheckRow, HealthRow, NodeRow, Row, ServiceRow, Short, Value, check_row,
-};
+pub use self::row::{CatalogRow, CheckRow, HealthRow, NodeRow, ServiceRow, check_row};
 
 /// Longest filter, in octets.
 pub const OCTETS_MAX: usize = 8 * 1024;
@@ -58,20 +56,14 @@ pub const EXPRESSION_OCTETS_MAX: usize = 256 * 1024;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FilterError {
     /// The text is too long.
-    #[error("filter has {octets} octets, at most {OCTETS_MAX} are allowed")]
-    Length {
-        /// Length found, in octets.
-        octets: usize,
-    },
+    #[error("filter has {0} octets, at most {OCTETS_MAX} are allowed")]
+    Length(usize),
     /// The text does not follow the grammar.
     #[error("{0}")]
     Syntax(#[from] SyntaxError),
-    /// No row has this field.
-    #[error("Selector {selector:?} is not valid")]
-    Selector {
-        /// The selector, its parts joined by dots.
-        selector: String,
-    },
+    /// No row has the field of this dotted selector.
+    #[error("Selector {0:?} is not valid")]
+    Selector(String),
     /// The field cannot be asked this.
     #[error("Invalid match operator {operator:?} for selector {selector:?}")]
     Operator {
@@ -91,13 +83,8 @@ pub enum FilterError {
         reason: String,
     },
     /// The value of `matches` is no regular expression, or too large a one.
-    #[error("Failed to compile regular expression {expression:?}: {reason}")]
-    Expression {
-        /// The regular expression as written.
-        expression: String,
-        /// What is wrong with it.
-        reason: String,
-    },
+    #[error("Failed to compile regular expression {0:?}: {1}")]
+    Expression(String, PatternError),
     /// Too many conditions match regular expressions.
     #[error("filter has more than {EXPRESSIONS_MAX} regular expressions")]
     Expressions,
@@ -108,6 +95,7 @@ pub enum FilterError {
 pub struct Filter {
     kind: RowKind,
     test: Test,
+    costly: bool,
 }
 
 impl Filter {
@@ -118,11 +106,9 @@ impl Filter {
     /// [`FilterError`]; an empty text is one too, since whoever has no filter does not read one.
     pub fn parse(text: &str, kind: RowKind) -> Result<Self, FilterError> {
         if text.len() > OCTETS_MAX {
-            let octets = text.len();
-            return Err(FilterError::Length { octets });
+            return Err(FilterError::Length(text.len()));
         }
-        let expression = parser::parse(text)?;
-        resolve::resolve(&expression, kind).map(|test| Self { kind, test })
+        resolve::resolve(&parser::parse(text)?, kind)
     }
 
     /// Whether the row is shown. Allocates nothing, but for what a regular expression remembers
@@ -134,6 +120,6 @@ impl Filter {
 
     /// Whether a row costs much: it takes a regular expression.
     pub fn is_costly(&self) -> bool {
-        self.test.any(&|condition| condition.is_expression())
+        self.costly
     }
 }

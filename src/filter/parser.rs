@@ -51,8 +51,7 @@ struct Parser<'a> {
 
 impl Parser<'_> {
     fn any(&mut self, depth: usize) -> Result<Expression, SyntaxError> {
-        let first = self.all(depth)?;
-        let mut parts = vec![first];
+        let mut parts = vec![self.all(depth)?];
         while self.takes_word("or")? {
             parts.push(self.all(depth)?);
         }
@@ -60,8 +59,7 @@ impl Parser<'_> {
     }
 
     fn all(&mut self, depth: usize) -> Result<Expression, SyntaxError> {
-        let first = self.not(depth)?;
-        let mut parts = vec![first];
+        let mut parts = vec![self.not(depth)?];
         while self.takes_word("and")? {
             parts.push(self.not(depth)?);
         }
@@ -103,34 +101,23 @@ impl Parser<'_> {
         }
         let condition = match first {
             Token::Path { parts, indexed } => self.after_path(parts, indexed)?,
-            Token::Number(value) | Token::Text(value) => self.after_value(value)?,
+            Token::Number(value) | Token::Text(value) => {
+                let negated = self.negation_before("in")?;
+                self.in_selector(value, negated)?
+            }
             _ => return Err(SyntaxError::expected(self.position, START)),
         };
         Ok(Expression::Condition(condition))
     }
 
     fn after_path(&mut self, parts: Vec<String>, indexed: bool) -> Result<Condition, SyntaxError> {
-        let unexpected = SyntaxError::expected(self.position, AFTER_SELECTOR);
-        match &self.token {
-            sign @ (Token::Equal | Token::NotEqual) => {
-                let negated = *sign == Token::NotEqual;
-                self.advance()?;
-                let value = self.value()?;
-                return Ok(condition(parts, Operator::Equal(value), negated));
-            }
-            Token::Path { .. } => {}
-            _ => return Err(unexpected),
+        if matches!(self.token, Token::Equal | Token::NotEqual) {
+            let negated = self.advance()? == Token::NotEqual;
+            return Ok(condition(parts, Operator::Equal(self.value()?), negated));
         }
         if self.takes_word("is")? {
-            let negated = self.takes_word("not")?;
-            if !self.takes_word("empty")? {
-                let words: &[&str] = if negated {
-                    &["\"empty\""]
-                } else {
-                    &["\"empty\"", "\"not\""]
-                };
-                return Err(SyntaxError::expected(self.position, words));
-            }
+            let negated = self.negation_before("empty")?;
+            self.advance()?;
             return Ok(condition(parts, Operator::Empty, negated));
         }
         let negated = self.takes_word("not")?;
@@ -147,18 +134,20 @@ impl Parser<'_> {
             let words = &["\"contains\"", "\"in\"", "\"matches\""];
             return Err(SyntaxError::expected(self.position, words));
         }
-        Err(unexpected)
+        Err(SyntaxError::expected(self.position, AFTER_SELECTOR))
     }
 
-    fn after_value(&mut self, value: String) -> Result<Condition, SyntaxError> {
+    /// Takes an optional `not`, which `word` must follow. Returns whether there was one.
+    fn negation_before(&mut self, word: &str) -> Result<bool, SyntaxError> {
         let negated = self.takes_word("not")?;
-        if self.is_word("in") {
-            return self.in_selector(value, negated);
+        if self.is_word(word) {
+            return Ok(negated);
         }
+        let word = format!("{word:?}");
         let words: &[&str] = if negated {
-            &["\"in\""]
+            &[&word]
         } else {
-            &["\"in\"", "\"not\""]
+            &[&word, "\"not\""]
         };
         Err(SyntaxError::expected(self.position, words))
     }
@@ -215,17 +204,8 @@ impl Parser<'_> {
     }
 }
 
-fn single_or(
-    mut parts: Vec<Expression>,
-    join: impl FnOnce(Vec<Expression>) -> Expression,
-) -> Expression {
-    match parts.pop() {
-        Some(only) if parts.is_empty() => only,
-        last => {
-            parts.extend(last);
-            join(parts)
-        }
-    }
+fn single_or(parts: Vec<Expression>, join: fn(Vec<Expression>) -> Expression) -> Expression {
+    <[_; 1]>::try_from(parts).map_or_else(join, |[only]| only)
 }
 
 fn condition(parts: Vec<String>, operator: Operator, negated: bool) -> Condition {

@@ -11,10 +11,8 @@ pub struct Pattern(Regex);
 
 /// The text is no regular expression, or too large a one; nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{reason}")]
-pub struct PatternError {
-    reason: String,
-}
+#[error("{0}")]
+pub struct PatternError(String);
 
 impl Pattern {
     /// Compiles `expression`, in at most [`EXPRESSION_OCTETS_MAX`] octets of memory.
@@ -22,23 +20,18 @@ impl Pattern {
     /// # Errors
     /// [`PatternError`].
     pub fn new(expression: &str) -> Result<Self, PatternError> {
-        let compiled = compile(expression);
-        compiled.map(Self).map_err(|reason| PatternError { reason })
+        RegexBuilder::new(&with_literals(expression))
+            .size_limit(EXPRESSION_OCTETS_MAX)
+            .dfa_size_limit(EXPRESSION_OCTETS_MAX)
+            .build()
+            .map(Self)
+            .map_err(|error| PatternError(complaint(&error)))
     }
 
     /// Whether some part of `text` matches.
     pub fn is_match(&self, text: &str) -> bool {
         self.0.is_match(text)
     }
-}
-
-/// The expression, or what is wrong with it.
-pub(super) fn compile(expression: &str) -> Result<Regex, String> {
-    RegexBuilder::new(&with_literals(expression))
-        .size_limit(EXPRESSION_OCTETS_MAX)
-        .dfa_size_limit(EXPRESSION_OCTETS_MAX)
-        .build()
-        .map_err(|error| complaint(&error))
 }
 
 /// RE2 takes what stands between `\Q` and `\E`, or the end, as it is written; programs in Go quote

@@ -2,24 +2,22 @@
 
 use std::num::IntErrorKind;
 
-use regex::Regex;
-
 use super::evaluate::{Comparison, Condition, Test};
 use super::field::{Kind, RowKind, SelectorTarget};
-use super::pattern::compile;
+use super::pattern::Pattern;
 use super::syntax::{self, Expression, Operator};
-use super::{EXPRESSIONS_MAX, FilterError};
+use super::{EXPRESSIONS_MAX, Filter, FilterError};
 
 /// Checks each condition against the field that it selects.
 ///
 /// # Errors
 /// The first condition that does not suit the rows.
-pub(super) fn resolve(expression: &Expression, kind: RowKind) -> Result<Test, FilterError> {
-    Resolver {
-        kind,
-        expressions: 0,
-    }
-    .test(expression)
+pub(super) fn resolve(expression: &Expression, kind: RowKind) -> Result<Filter, FilterError> {
+    let expressions = 0;
+    let mut resolver = Resolver { kind, expressions };
+    let test = resolver.test(expression)?;
+    let costly = resolver.expressions > 0;
+    Ok(Filter { kind, test, costly })
 }
 
 struct Resolver {
@@ -40,16 +38,14 @@ impl Resolver {
         })
     }
 
-    fn tests(&mut self, parts: &[Expression]) -> Result<Box<[Test]>, FilterError> {
+    fn tests(&mut self, parts: &[Expression]) -> Result<Vec<Test>, FilterError> {
         parts.iter().map(|part| self.test(part)).collect()
     }
 
     fn condition(&mut self, condition: &syntax::Condition) -> Result<Condition, FilterError> {
-        let selector = || condition.selector.dotted();
+        let selector = || condition.selector.0.join(".");
         let selected = SelectorTarget::find(self.kind, &condition.selector);
-        let selected = selected.ok_or_else(|| FilterError::Selector {
-            selector: selector(),
-        })?;
+        let selected = selected.ok_or_else(|| FilterError::Selector(selector()))?;
         let unsuitable = || FilterError::Operator {
             operator: condition.operator.name(condition.negated),
             selector: selector(),
@@ -61,8 +57,7 @@ impl Resolver {
                 reason,
             })
         };
-        let kind = selected.kind();
-        let comparison = match (&condition.operator, kind) {
+        let comparison = match (&condition.operator, selected.kind) {
             (Operator::Equal(value), Kind::Text) => Comparison::Text(value.as_str().into()),
             (Operator::Equal(value), Kind::Number) => {
                 coerce(value, integer(value).map(Comparison::Number))?
@@ -88,16 +83,12 @@ impl Resolver {
         })
     }
 
-    fn compile(&mut self, expression: &str) -> Result<Regex, FilterError> {
+    fn compile(&mut self, expression: &str) -> Result<Pattern, FilterError> {
         self.expressions += 1;
         if self.expressions > EXPRESSIONS_MAX {
             return Err(FilterError::Expressions);
         }
-        let compiled = compile(expression);
-        compiled.map_err(|reason| FilterError::Expression {
-            expression: expression.to_owned(),
-            reason,
-        })
+        Pattern::new(expression).map_err(|error| FilterError::Expression(expression.into(), error))
     }
 }
 

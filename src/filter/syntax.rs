@@ -1,18 +1,16 @@
 //! The tree of an expression as written, before its selectors are known to exist.
 
-use std::fmt;
-
-/// An expression. What parentheses group stays a node of its own.
+/// An expression over conditions of type `C`. A group in parentheses stays a node of its own.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Expression {
+pub(super) enum Expression<C = Condition> {
     /// Joined by `and`: two or more.
-    All(Vec<Expression>),
+    All(Vec<Self>),
     /// Joined by `or`: two or more.
-    Any(Vec<Expression>),
+    Any(Vec<Self>),
     /// `not` before it.
-    Not(Box<Expression>),
+    Not(Box<Self>),
     /// One condition.
-    Condition(Condition),
+    Condition(C),
 }
 
 /// One condition.
@@ -54,100 +52,5 @@ impl Operator {
             (Self::Empty, false) => "Is Empty",
             (Self::Empty, true) => "Is Not Empty",
         }
-    }
-}
-
-impl Selector {
-    /// The parts joined by dots, as errors show them.
-    pub(super) fn dotted(&self) -> String {
-        self.0.join(".")
-    }
-}
-
-/// Whether `text` can stand in a selector without quotes: a letter, then letters, digits and `_`.
-pub(super) fn is_word(text: &str) -> bool {
-    text.starts_with(|first: char| first.is_ascii_alphabetic())
-        && text
-            .bytes()
-            .all(|octet| octet.is_ascii_alphanumeric() || octet == b'_')
-}
-
-/// Writes the expression so that reading it gives the same again.
-impl fmt::Display for Expression {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::All(parts) => join(formatter, parts, " and "),
-            Self::Any(parts) => join(formatter, parts, " or "),
-            Self::Not(part) => {
-                formatter.write_str("not ")?;
-                grouped(formatter, part)
-            }
-            Self::Condition(condition) => write!(formatter, "{condition}"),
-        }
-    }
-}
-
-fn join(formatter: &mut fmt::Formatter<'_>, parts: &[Expression], word: &str) -> fmt::Result {
-    for (number, part) in parts.iter().enumerate() {
-        if number > 0 {
-            formatter.write_str(word)?;
-        }
-        grouped(formatter, part)?;
-    }
-    Ok(())
-}
-
-fn grouped(formatter: &mut fmt::Formatter<'_>, part: &Expression) -> fmt::Result {
-    match part {
-        Expression::All(_) | Expression::Any(_) => write!(formatter, "({part})"),
-        Expression::Not(_) | Expression::Condition(_) => write!(formatter, "{part}"),
-    }
-}
-
-impl fmt::Display for Condition {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let selector = &self.selector;
-        let not = if self.negated { "not " } else { "" };
-        match &self.operator {
-            Operator::Equal(value) => {
-                let sign = if self.negated { "!=" } else { "==" };
-                write!(formatter, "{selector} {sign} {}", QuotedText(value))
-            }
-            Operator::Matches(value) => {
-                write!(formatter, "{selector} {not}matches {}", QuotedText(value))
-            }
-            Operator::In(value) => write!(formatter, "{} {not}in {selector}", QuotedText(value)),
-            Operator::Empty => write!(formatter, "{selector} is {not}empty"),
-        }
-    }
-}
-
-impl fmt::Display for Selector {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (number, part) in self.0.iter().enumerate() {
-            match number {
-                0 => formatter.write_str(part)?,
-                _ if is_word(part) => write!(formatter, ".{part}")?,
-                _ => write!(formatter, "[{}]", QuotedText(part))?,
-            }
-        }
-        Ok(())
-    }
-}
-
-/// A text in double quotes.
-struct QuotedText<'a>(&'a str);
-
-impl fmt::Display for QuotedText<'_> {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("\"")?;
-        for letter in self.0.chars() {
-            match letter {
-                '"' | '\\' => write!(formatter, "\\{letter}")?,
-                _ if letter.is_control() => write!(formatter, "\\U{:08x}", u32::from(letter))?,
-                _ => write!(formatter, "{letter}")?,
-            }
-        }
-        formatter.write_str("\"")
     }
 }

@@ -21,6 +21,7 @@ mod network;
 mod node;
 mod rest;
 mod service;
+mod short;
 
 pub use address::{Address, AddressError};
 pub use check::{
@@ -41,3 +42,4 @@ pub use rest::Rest;
 pub use service::{
     SERVERS_SERVICE, Service, TaggedAddress, TaggedAddresses, Weights, WeightsError,
 };
+pub use short::ShortText;

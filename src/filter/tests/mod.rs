@@ -2,6 +2,8 @@
 //!
 //! Long, since it is mostly tables: what a filter says beside what it takes or is told.
 
+mod written;
+
 use std::sync::Arc;
 
 use proptest::prelude::*;
