@@ -69,10 +69,10 @@ impl Connection {
         let mut client = HttpClient::new(address.clone(), self.read_token()?, LIMIT);
         if let Some(credentials) = value("HTTP_AUTH") {
             let (user, password) = credentials.split_once(':').unwrap_or((&credentials, ""));
-            client = client.with_credentials(user, password);
+            client.credentials = Some((user.to_owned(), password.to_owned()));
         }
         if address.is_secure() {
-            client = client.with_tls(TlsClient::new(&self.tls()?)?);
+            client.tls = Some(TlsClient::new(&self.tls()?)?);
         } else if let Some(flag) = self.flag_of_tls() {
             eprintln!("{flag} has no effect: {address} is asked without TLS");
         }
@@ -119,7 +119,6 @@ impl Connection {
                 .tls_server_name
                 .clone()
                 .or_else(|| value("TLS_SERVER_NAME")),
-            protocols: Vec::new(),
             skip_verify: switch("HTTP_SSL_VERIFY")? == Some(false),
         })
     }
@@ -175,14 +174,11 @@ pub(super) fn with_query(path: &str, parameters: &[String]) -> String {
 
 /// The HTTP interface of the host whose RPC interface old guides name; says so.
 fn rpc_address(text: &str) -> Result<HttpAddress> {
-    let named: HttpAddress = text
-        .parse()
-        .ok()
-        .with_context(|| format!("-rpc-addr {text:?} is not of the form host:port"))?;
-    let (host, _) = named
-        .host_and_port()
-        .with_context(|| format!("-rpc-addr {text:?} is not of the form host:port"))?;
-    let address = HttpAddress::plain(host, PORT)?;
+    let Ok(HttpAddress::Plain(mut target) | HttpAddress::Secure(mut target)) = text.parse() else {
+        bail!("-rpc-addr {text:?} is not of the form host:port");
+    };
+    target.port = PORT;
+    let address = HttpAddress::Plain(target);
     eprintln!(
         "-rpc-addr={text}: there is no RPC interface for commands any more; asking {address} over \
          HTTP. -http-addr={address} says the same without this notice."

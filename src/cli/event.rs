@@ -6,7 +6,7 @@ use serde::Deserialize;
 use super::connection::{Connection, with_query};
 use super::text::escape;
 use super::{Exit, block_on, flags, print};
-use crate::client::http::encode;
+use crate::client::http::{Method, encode};
 
 /// Sends an event with a name and perhaps a payload to all agents of the datacenter, or to those
 /// that filters choose. `/v1/event/list` shows the events that an agent has been sent.
@@ -42,8 +42,8 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     options.validate()?;
     let client = options.connection.client()?;
     let payload = options.payload.first().cloned().unwrap_or_default();
-    let fired: FiredEvent =
-        block_on(client.put_octets(&options.path(), payload))?.context("Error firing event")?;
+    let fired = block_on(client.read::<FiredEvent>(Method::PUT, &options.path(), payload))?;
+    let (_, fired) = fired.context("Error firing event")?;
     print(&format!("Event ID: {}\n", escape(&fired.id)));
     Ok(())
 }

@@ -1,7 +1,6 @@
 //! `herald keyring`: the keys that encrypt gossip.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 
 use anyhow::{Context, Result, bail};
 use serde::Deserialize;
@@ -10,7 +9,7 @@ use serde_json::json;
 use super::connection::{Connection, with_query};
 use super::text::escape;
 use super::{Exit, block_on, flags, print};
-use crate::client::http::HttpClient;
+use crate::client::http::Method;
 
 const PATH: &str = "/v1/operator/keyring";
 /// Most members that repeat each answer.
@@ -76,28 +75,23 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let action = options.action()?;
     let path = options.path(action)?;
     let client = options.connection.client()?;
-    match action {
-        Action::List => {
-            print("==> Gathering installed encryption keys...\n");
-            show(&client, &path, |pool| &pool.keys)?;
+    let show = |which: &str, keys: fn(&Pool) -> &BTreeMap<String, usize>| {
+        print(&format!("==> Gathering {which} encryption keys...\n"));
+        let pools: Vec<Pool> = block_on(client.get(&path))?.context("error")?;
+        for pool in &pools {
+            pool.print(keys(pool));
         }
-        Action::ListPrimary => {
-            print("==> Gathering installed primary encryption keys...\n");
-            show(&client, &path, |pool| &pool.primary_keys)?;
-        }
-        Action::Install(key) => {
-            print("==> Installing new gossip encryption key...\n");
-            block_on(client.post(&path, &json!({"Key": key})))?.context("error")?;
-        }
-        Action::Use(key) => {
-            print("==> Changing primary gossip encryption key...\n");
-            block_on(client.put(&path, &json!({"Key": key})))?.context("error")?;
-        }
-        Action::Remove(key) => {
-            print("==> Removing gossip encryption key...\n");
-            block_on(client.delete(&path, &json!({"Key": key})))?.context("error")?;
-        }
-    }
+        Ok(())
+    };
+    let (doing, method, key) = match action {
+        Action::List => return show("installed", |pool| &pool.keys),
+        Action::ListPrimary => return show("installed primary", |pool| &pool.primary_keys),
+        Action::Install(key) => ("Installing new", Method::POST, key),
+        Action::Use(key) => ("Changing primary", Method::PUT, key),
+        Action::Remove(key) => ("Removing", Method::DELETE, key),
+    };
+    print(&format!("==> {doing} gossip encryption key...\n"));
+    block_on(client.write(method, &path, &json!({"Key": key})))?.context("error")?;
     Ok(())
 }
 
@@ -142,39 +136,20 @@ impl Options {
     }
 }
 
-fn show(
-    client: &HttpClient,
-    path: &str,
-    keys: fn(&Pool) -> &BTreeMap<String, usize>,
-) -> Result<()> {
-    let pools: Vec<Pool> = block_on(client.get(path))?.context("error")?;
-    let mut text = String::new();
-    for pool in &pools {
-        pool.write(keys(pool), &mut text)
-            .expect("writing to a string does not fail");
-    }
-    print(&text);
-    Ok(())
-}
-
 impl Pool {
-    fn write(&self, keys: &BTreeMap<String, usize>, text: &mut String) -> std::fmt::Result {
-        text.push('\n');
+    fn print(&self, keys: &BTreeMap<String, usize>) {
+        let (datacenter, all) = (escape(&self.datacenter), self.num_nodes);
         match (self.wan, self.segment.as_str()) {
-            (true, _) => writeln!(text, "WAN:")?,
-            (false, "") => writeln!(text, "{} (LAN):", escape(&self.datacenter))?,
-            (false, segment) => {
-                let datacenter = escape(&self.datacenter);
-                writeln!(text, "{datacenter} (LAN) [{}]:", escape(segment))?;
-            }
+            (true, _) => print("\nWAN:\n"),
+            (false, "") => print(&format!("\n{datacenter} (LAN):\n")),
+            (false, segment) => print(&format!("\n{datacenter} (LAN) [{}]:\n", escape(segment))),
         }
         for (name, message) in &self.messages {
-            writeln!(text, "  ===> {}: {}", escape(name), escape(message))?;
+            print(&format!("  ===> {}: {}\n", escape(name), escape(message)));
         }
         for (key, members) in keys {
-            writeln!(text, "  {} [{members}/{}]", escape(key), self.num_nodes)?;
+            print(&format!("  {} [{members}/{all}]\n", escape(key)));
         }
-        Ok(())
     }
 }
 

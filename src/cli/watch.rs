@@ -12,7 +12,7 @@ use super::connection::{Connection, ServerRead, with_query};
 use super::interruption::Interruption;
 use super::text::escape;
 use super::{Exit, block_on, flags, print};
-use crate::client::http::{HttpClient, RequestError, encode};
+use crate::client::http::{HttpClient, Method, RequestError, encode};
 
 /// How long an agent may hold back an answer.
 const WAIT: Duration = Duration::from_secs(300);
@@ -59,15 +59,16 @@ pub(super) struct Options {
 pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let options: Options = flags::parse("watch", arguments)?;
     let path = options.path()?;
-    let client = options.connection.client()?;
+    let mut client = options.connection.client()?;
     if options.program.is_empty() {
         let path = format!("{path}{}pretty", joint(&path));
         let view: Box<RawValue> = block_on(client.get(&path))?.context("Error querying agent")?;
         print(&format!("{view}\n"));
         return Ok(());
     }
+    client.limit = WAIT + GRACE;
     let view = View {
-        client: client.with_limit(WAIT + GRACE),
+        client,
         path,
         index: 0,
         last: None,
@@ -173,7 +174,8 @@ impl View {
                 format!("{path}{}index={index}&wait={wait}s", joint(path))
             }
         };
-        let (headers, content) = self.client.read::<Box<RawValue>>(&path).await?;
+        let read = self.client.read(Method::GET, &path, String::new());
+        let (headers, content): (_, Box<RawValue>) = read.await?;
         let index = headers.get("x-consul-index");
         let index = index.and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
         let index = index.ok_or(ReadError::Index)?;

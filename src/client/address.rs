@@ -1,105 +1,94 @@
-//! Where an agent's HTTP interface listens, as operators write it: `host:port`, `http://…`,
-//! `https://…` or `unix://…`.
+//! Addresses of peers, and of an agent's HTTP interface as operators write it: `host:port`,
+//! `http://…`, `https://…` or `unix://…`.
 
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::PathBuf;
 use std::str::FromStr;
+
+use tokio::net::UdpSocket;
 
 /// Port of `http://host` without one (RFC 9110 §4.2.1).
 const HTTP_PORT: u16 = 80;
 /// Port of `https://host` without one (RFC 9110 §4.2.2).
 const HTTPS_PORT: u16 = 443;
 
-/// An agent's HTTP interface.
+/// Host and port of a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HttpAddress {
-    place: Place,
-    secure: bool,
+pub struct Target {
+    /// Host name or IP address; IPv6 without brackets.
+    pub(crate) host: String,
+    pub(crate) port: u16,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Place {
-    /// Host name or IP address; IPv6 without brackets.
-    Network { host: String, port: u16 },
-    /// Path of a Unix socket.
+impl Target {
+    /// `host` may stand in brackets, as an IPv6 address in a URL does.
+    pub(crate) fn new(host: &str, port: u16) -> Self {
+        let bare = host.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
+        let host = bare.unwrap_or(host).to_owned();
+        Self { host, port }
+    }
+}
+
+impl fmt::Display for Target {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.host.contains(':') {
+            write!(formatter, "[{}]:{}", self.host, self.port)
+        } else {
+            write!(formatter, "{}:{}", self.host, self.port)
+        }
+    }
+}
+
+/// An agent's HTTP interface, shown as `host:port` or as the path of the socket.
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+pub enum HttpAddress {
+    /// HTTP over TCP.
+    Plain(Target),
+    /// HTTP over TLS.
+    Secure(Target),
+    /// HTTP over a Unix socket.
+    #[display("{}", _0.display())]
     Socket(PathBuf),
 }
 
 /// Why a text is no address of an HTTP interface. Nothing was sent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "address {text:?} is not of the form host:port, http://host:port, https://host:port or unix:///path"
+    "address {0:?} is not of the form host:port, http://host:port, https://host:port or unix:///path"
 )]
-pub struct HttpAddressError {
-    /// The text that was refused.
-    text: String,
-}
+pub struct HttpAddressError(String);
 
 impl HttpAddress {
-    /// Port `port` of `host`, a name or an IP address without brackets, in plain HTTP.
-    ///
-    /// # Errors
-    /// `host` is neither.
-    pub fn plain(host: &str, port: u16) -> Result<Self, HttpAddressError> {
-        let allowed = |letter: char| {
-            letter.is_ascii_alphanumeric() || matches!(letter, '.' | ':' | '-' | '_' | '%')
-        };
-        if host.is_empty() || !host.chars().all(allowed) {
-            let text = host.to_owned();
-            return Err(HttpAddressError { text });
-        }
-        let host = host.to_owned();
-        Ok(Self {
-            place: Place::Network { host, port },
-            secure: false,
-        })
-    }
-
-    /// The same place, spoken to over TLS. A Unix socket stays plain: what passes through it does
-    /// not leave the machine.
+    /// Asks for TLS. A Unix socket stays plain: its traffic does not leave the machine.
     #[must_use]
-    pub fn over_tls(mut self) -> Self {
-        self.secure = matches!(self.place, Place::Network { .. });
-        self
+    pub fn over_tls(self) -> Self {
+        match self {
+            Self::Plain(target) => Self::Secure(target),
+            other => other,
+        }
     }
 
     /// Whether it is spoken to over TLS.
     pub fn is_secure(&self) -> bool {
-        self.secure
-    }
-
-    /// Host and port; `None` for a Unix socket.
-    pub fn host_and_port(&self) -> Option<(&str, u16)> {
-        match &self.place {
-            Place::Network { host, port } => Some((host, *port)),
-            Place::Socket(_) => None,
-        }
-    }
-
-    /// Path of the Unix socket; `None` for anything else.
-    pub fn socket(&self) -> Option<&Path> {
-        match &self.place {
-            Place::Network { .. } => None,
-            Place::Socket(path) => Some(path),
-        }
+        matches!(self, Self::Secure(_))
     }
 
     /// The kind of network in the words that operators know: `tcp` or `unix`.
     pub(super) fn network(&self) -> &'static str {
-        match self.place {
-            Place::Network { .. } => "tcp",
-            Place::Socket(_) => "unix",
+        match self {
+            Self::Plain(_) | Self::Secure(_) => "tcp",
+            Self::Socket(_) => "unix",
         }
     }
 
     /// URL of `path` here, for messages.
     pub(super) fn url(&self, path: &str) -> String {
-        let scheme = match (&self.place, self.secure) {
-            (Place::Socket(_), _) => "unix",
-            (Place::Network { .. }, true) => "https",
-            (Place::Network { .. }, false) => "http",
-        };
-        format!("{scheme}://{self}{path}")
+        match self {
+            Self::Plain(_) => format!("http://{self}{path}"),
+            Self::Secure(_) => format!("https://{self}{path}"),
+            Self::Socket(_) => format!("unix://{self}{path}"),
+        }
     }
 }
 
@@ -107,17 +96,11 @@ impl FromStr for HttpAddress {
     type Err = HttpAddressError;
 
     fn from_str(text: &str) -> Result<Self, HttpAddressError> {
-        let invalid = || HttpAddressError {
-            text: text.to_owned(),
-        };
-        if let Some(path) = text.strip_prefix("unix://") {
-            return match path {
-                "" => Err(invalid()),
-                path => Ok(Self {
-                    place: Place::Socket(path.into()),
-                    secure: false,
-                }),
-            };
+        let invalid = || HttpAddressError(text.to_owned());
+        match text.strip_prefix("unix://") {
+            Some("") => return Err(invalid()),
+            Some(path) => return Ok(Self::Socket(path.into())),
+            None => {}
         }
         let (bare, secure) = match text.strip_prefix("https://") {
             Some(bare) => (bare, true),
@@ -131,26 +114,25 @@ impl FromStr for HttpAddress {
             _ if secure => (bare, HTTPS_PORT),
             _ => (bare, HTTP_PORT),
         };
-        let host = host
-            .strip_prefix('[')
-            .and_then(|inner| inner.strip_suffix(']'))
-            .unwrap_or(host);
-        let address = Self::plain(host, port).map_err(|_| invalid())?;
-        Ok(Self { secure, ..address })
+        let target = Target::new(host, port);
+        let allowed = |letter: char| letter.is_ascii_alphanumeric() || ".:-_%".contains(letter);
+        if target.host.is_empty() || !target.host.chars().all(allowed) {
+            return Err(invalid());
+        }
+        let address = Self::Plain(target);
+        Ok(if secure { address.over_tls() } else { address })
     }
 }
 
-/// `host:port`, or the path of the socket.
-impl fmt::Display for HttpAddress {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.place {
-            Place::Network { host, port } if host.contains(':') => {
-                write!(formatter, "[{host}]:{port}")
-            }
-            Place::Network { host, port } => write!(formatter, "{host}:{port}"),
-            Place::Socket(path) => write!(formatter, "{}", path.display()),
-        }
-    }
+/// Opens a UDP socket that is connected to `peer`: it receives only the peer's datagrams, and the
+/// refusals of the peer's system.
+pub(crate) async fn connect_udp(peer: SocketAddr) -> std::io::Result<UdpSocket> {
+    let socket = match peer {
+        SocketAddr::V4(_) => UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?,
+        SocketAddr::V6(_) => UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).await?,
+    };
+    socket.connect(peer).await?;
+    Ok(socket)
 }
 
 #[cfg(test)]

@@ -5,42 +5,35 @@ use std::fmt;
 use hickory_proto::op::{Edns, Message, ResponseCode};
 use hickory_proto::rr::rdata::opt::EdnsOption;
 use hickory_proto::rr::{RData, Record};
-
-use super::Transport;
-use super::dns::Answer;
+use itertools::Itertools;
 
 /// Code of the option for extended errors (RFC 8914 §2).
 const EXTENDED_ERROR: u16 = 15;
 
-impl fmt::Display for Answer {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let message = &self.message;
-        writeln!(formatter, ";; Got answer:")?;
-        write_header(formatter, message)?;
-        if let Some(edns) = &message.edns {
-            write_edns(formatter, edns)?;
-        }
-        writeln!(formatter, ";; QUESTION SECTION:")?;
-        for query in &message.queries {
-            let name = query.name.to_ascii();
-            let (class, kind) = (query.query_class, query.query_type);
-            writeln!(formatter, ";{name}{}{class}\t{kind}", tabs(&name, 1, 4))?;
-        }
-        write_section(formatter, "ANSWER", &message.answers)?;
-        write_section(formatter, "AUTHORITY", &message.authorities)?;
-        write_section(formatter, "ADDITIONAL", &message.additionals)?;
-        let transport = match self.transport {
-            Transport::Udp => "UDP",
-            Transport::Tcp => "TCP",
-        };
-        let (ip, port) = (self.server.ip(), self.server.port());
-        writeln!(
-            formatter,
-            "\n;; Query time: {} usec\n;; SERVER: {ip}#{port}({ip}) ({transport})\n;; MSG SIZE  rcvd: {}",
-            self.elapsed.as_micros(),
-            self.octets
-        )
+/// Writes the header and all sections of a message.
+pub(super) fn write_message(formatter: &mut fmt::Formatter<'_>, message: &Message) -> fmt::Result {
+    writeln!(formatter, ";; Got answer:")?;
+    write_header(formatter, message)?;
+    if let Some(edns) = &message.edns {
+        write_edns(formatter, edns)?;
     }
+    writeln!(formatter, ";; QUESTION SECTION:")?;
+    for query in &message.queries {
+        let name = query.name.to_ascii();
+        let (class, kind) = (query.query_class, query.query_type);
+        writeln!(formatter, ";{name}{}{class}\t{kind}", tabs(&name, 1, 4))?;
+    }
+    for (name, records) in [
+        ("ANSWER", &message.answers),
+        ("AUTHORITY", &message.authorities),
+        ("ADDITIONAL", &message.additionals),
+    ] {
+        if !records.is_empty() {
+            let lines = records.iter().map(line).join("\n");
+            writeln!(formatter, "\n;; {name} SECTION:\n{lines}")?;
+        }
+    }
+    Ok(())
 }
 
 fn write_header(formatter: &mut fmt::Formatter<'_>, message: &Message) -> fmt::Result {
@@ -115,20 +108,6 @@ pub fn extended_errors(edns: &Edns) -> Vec<(u16, String)> {
     options.filter_map(error).collect()
 }
 
-fn write_section(
-    formatter: &mut fmt::Formatter<'_>,
-    name: &str,
-    records: &[Record],
-) -> fmt::Result {
-    if !records.is_empty() {
-        writeln!(formatter, "\n;; {name} SECTION:")?;
-    }
-    for record in records {
-        writeln!(formatter, "{}", line(record))?;
-    }
-    Ok(())
-}
-
 /// One record as a zone file would hold it.
 pub fn line(record: &Record) -> String {
     let name = record.name.to_ascii();
@@ -142,8 +121,7 @@ pub fn data(data: &RData) -> String {
     let RData::TXT(text) = data else {
         return data.to_string();
     };
-    let strings: Vec<String> = text.txt_data.iter().map(|string| quote(string)).collect();
-    strings.join(" ")
+    text.txt_data.iter().map(|string| quote(string)).join(" ")
 }
 
 fn quote(string: &[u8]) -> String {

@@ -1,16 +1,20 @@
 //! Asks DNS questions over real sockets: one datagram, or any number of messages down one TCP
 //! connection.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 use std::time::Duration;
 
 use hickory_proto::op::{Edns, Message, Query, ResponseCode};
+use hickory_proto::rr::rdata::SRV;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
+use itertools::Itertools;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpStream, UdpSocket};
+use tokio::net::TcpStream;
 
-use super::Transport;
+use super::address::connect_udp;
+use super::{Transport, dig};
 use crate::clock;
 
 /// One question, as `dig` would take it: a name and a type.
@@ -23,20 +27,15 @@ pub struct Question {
 
 /// The text is no question; nothing was sent.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error("{text:?} is no question, expected a name and a type as in \"web.service.consul SRV\"")]
-pub struct QuestionError {
-    /// The text that was refused.
-    pub text: String,
-}
+#[error("{0:?} is no question, expected a name and a type as in \"web.service.consul SRV\"")]
+pub struct QuestionError(String);
 
 impl FromStr for Question {
     type Err = QuestionError;
 
     /// Reads `NAME TYPE`, as in `web.service.consul SRV`; the name is always taken as complete.
     fn from_str(text: &str) -> Result<Self, QuestionError> {
-        let error = || QuestionError {
-            text: text.to_owned(),
-        };
+        let error = || QuestionError(text.to_owned());
         let (name, record_type) = text.split_once(' ').ok_or_else(error)?;
         let mut name = Name::from_ascii(name).map_err(|_| error())?;
         name.set_fqdn(true);
@@ -54,12 +53,6 @@ impl Question {
     pub fn with_edns(mut self, octets: u16) -> Self {
         self.edns_octets = Some(octets);
         self
-    }
-
-    /// The name and type, as `dig` takes them.
-    pub fn to_dig(&self) -> String {
-        let name = self.name.to_ascii();
-        format!("{} {}", name.trim_end_matches('.'), self.record_type)
     }
 
     /// A query message with a random id and RD set, as stub resolvers send it.
@@ -83,30 +76,14 @@ pub enum AskError {
     #[error("cannot encode the question: {0}")]
     Encode(#[source] hickory_proto::ProtoError),
     /// No connection, or it broke.
-    #[error("cannot ask {server}: {source}")]
-    Connection {
-        /// Who was asked.
-        server: SocketAddr,
-        /// What the system says.
-        #[source]
-        source: std::io::Error,
-    },
+    #[error("cannot ask {0}: {1}")]
+    Connection(SocketAddr, #[source] std::io::Error),
     /// No answer in time.
-    #[error("no answer from {server} within {limit:?}")]
-    Timeout {
-        /// Who was asked.
-        server: SocketAddr,
-        /// How long was waited.
-        limit: Duration,
-    },
+    #[error("no answer from {0} within {1:?}")]
+    Timeout(SocketAddr, Duration),
     /// The answer is no DNS message.
-    #[error("cannot read the answer of {server}: {reason}")]
-    Decode {
-        /// Who was asked.
-        server: SocketAddr,
-        /// What is wrong with it.
-        reason: String,
-    },
+    #[error("cannot read the answer of {0}: {1}")]
+    Decode(SocketAddr, String),
 }
 
 /// An answer as received.
@@ -133,48 +110,32 @@ impl Answer {
     /// Data of the answer section with the type asked for, as text, sorted.
     pub fn data(&self) -> Vec<String> {
         let asked = self.message.queries.first().map(|query| query.query_type);
-        let mut data: Vec<String> = self
-            .message
-            .answers
-            .iter()
-            .filter(|record| Some(record.record_type()) == asked)
-            .map(|record| super::dig::data(&record.data))
-            .collect();
-        data.sort();
-        data
+        let records = self.message.answers.iter();
+        let records = records.filter(|record| Some(record.record_type()) == asked);
+        records.map(|it| dig::data(&it.data)).sorted().collect()
+    }
+
+    fn services(&self) -> impl Iterator<Item = &SRV> {
+        self.message.answers.iter().filter_map(|it| match &it.data {
+            RData::SRV(srv) => Some(srv),
+            _ => None,
+        })
     }
 
     /// Ports of the SRV records in the answer section, sorted.
     pub fn ports(&self) -> Vec<u16> {
-        let mut ports: Vec<u16> = self
-            .message
-            .answers
-            .iter()
-            .filter_map(|record| match &record.data {
-                RData::SRV(srv) => Some(srv.port),
-                _ => None,
-            })
-            .collect();
-        ports.sort_unstable();
-        ports
+        self.services().map(|srv| srv.port).sorted().collect()
     }
 
     /// Targets of the SRV records in the answer section, in their order.
     pub fn targets(&self) -> Vec<Name> {
-        let target = |record: &Record| match &record.data {
-            RData::SRV(srv) => Some(srv.target.clone()),
-            _ => None,
-        };
-        self.message.answers.iter().filter_map(target).collect()
+        self.services().map(|srv| srv.target.clone()).collect()
     }
 
     /// Address that an SRV target has in the additional section.
     pub fn glue(&self, target: &Name) -> Option<IpAddr> {
-        self.message
-            .additionals
-            .iter()
-            .filter(|record| record.name == *target)
-            .find_map(address)
+        let mut records = self.message.additionals.iter();
+        records.find_map(|record| record.data.ip_addr().filter(|_| record.name == *target))
     }
 
     /// Whether the authority section holds the zone's SOA, as negative answers must (RFC 2308 §3).
@@ -184,11 +145,15 @@ impl Answer {
     }
 }
 
-fn address(record: &Record) -> Option<IpAddr> {
-    match &record.data {
-        RData::A(address) => Some(IpAddr::V4(address.0)),
-        RData::AAAA(address) => Some(IpAddr::V6(address.0)),
-        _ => None,
+impl fmt::Display for Answer {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        dig::write_message(formatter, &self.message)?;
+        let transport = self.transport.to_string().to_uppercase();
+        let (ip, port) = (self.server.ip(), self.server.port());
+        let micros = self.elapsed.as_micros();
+        writeln!(formatter, "\n;; Query time: {micros} usec")?;
+        writeln!(formatter, ";; SERVER: {ip}#{port}({ip}) ({transport})")?;
+        writeln!(formatter, ";; MSG SIZE  rcvd: {}", self.octets)
     }
 }
 
@@ -206,31 +171,14 @@ pub async fn ask(
     question: &Question,
     limit: Duration,
 ) -> Result<Answer, AskError> {
-    match transport {
-        Transport::Udp => ask_udp(server, question, limit).await,
-        Transport::Tcp => {
-            let answers = ask_pipelined(server, std::slice::from_ref(question), limit).await?;
-            let missing = || AskError::Decode {
-                server,
-                reason: "the connection ended without an answer".to_owned(),
-            };
-            answers.into_iter().next().ok_or_else(missing)
-        }
+    if transport == Transport::Tcp {
+        let mut answers = ask_pipelined(server, std::slice::from_ref(question), limit).await?;
+        return Ok(answers.remove(0));
     }
-}
-
-async fn ask_udp(
-    server: SocketAddr,
-    question: &Question,
-    limit: Duration,
-) -> Result<Answer, AskError> {
-    let message = question.message();
-    let octets = message.to_vec().map_err(AskError::Encode)?;
+    let octets = question.message().to_vec().map_err(AskError::Encode)?;
     let started = clock::now();
     let receive = async {
-        // Connected: only what comes from the address that was asked is received.
-        let socket = UdpSocket::bind(any_address(server)).await?;
-        socket.connect(server).await?;
+        let socket = connect_udp(server).await?;
         let mut buffer = vec![0; 65_535];
         loop {
             socket.send(&octets).await?;
@@ -292,21 +240,14 @@ pub async fn ask_pipelined(
     Ok(answers)
 }
 
-fn any_address(server: SocketAddr) -> SocketAddr {
-    match server {
-        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
-        SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
-    }
-}
-
 async fn within<T>(
     server: SocketAddr,
     limit: Duration,
     work: impl Future<Output = std::io::Result<T>>,
 ) -> Result<T, AskError> {
     match tokio::time::timeout(limit, work).await {
-        Ok(result) => result.map_err(|source| AskError::Connection { server, source }),
-        Err(_) => Err(AskError::Timeout { server, limit }),
+        Ok(result) => result.map_err(|source| AskError::Connection(server, source)),
+        Err(_) => Err(AskError::Timeout(server, limit)),
     }
 }
 
@@ -316,10 +257,8 @@ fn decode(
     octets: &[u8],
     elapsed: Duration,
 ) -> Result<Answer, AskError> {
-    let message = Message::from_vec(octets).map_err(|error| AskError::Decode {
-        server,
-        reason: error.to_string(),
-    })?;
+    let message =
+        Message::from_vec(octets).map_err(|error| AskError::Decode(server, error.to_string()))?;
     Ok(Answer {
         message,
         octets: octets.len(),

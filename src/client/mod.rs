@@ -3,13 +3,15 @@
 //!
 //! Both bound what they read and how long they wait; neither knows about agents or the catalog.
 
-mod address;
+pub(crate) mod address;
 pub mod dig;
 pub mod dns;
+pub(crate) mod exchange;
 pub mod http;
 
 /// How a DNS question travels.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
+#[strum(serialize_all = "lowercase")]
 pub enum Transport {
     /// One datagram each way.
     Udp,

@@ -29,26 +29,16 @@ pub struct TlsSettings {
     pub client_key: Option<PathBuf>,
     /// Name that the other side must prove. Default: the host that is connected to.
     pub server_name: Option<String>,
-    /// Protocols to offer (RFC 7301), best first, as in `h2`; none by default.
-    pub protocols: Vec<String>,
     /// Accept any certificate. The connection is encrypted, but to whom is not known.
     pub skip_verify: bool,
 }
 
 /// Opens TLS on connections that stand already. Clones share their configuration.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
 pub struct TlsClient {
+    #[debug(skip)]
     connector: TlsConnector,
     server_name: Option<ServerName<'static>>,
-}
-
-impl std::fmt::Debug for TlsClient {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter
-            .debug_struct("TlsClient")
-            .field("server_name", &self.server_name)
-            .finish_non_exhaustive()
-    }
 }
 
 impl TlsClient {
@@ -62,9 +52,7 @@ impl TlsClient {
         } else {
             Trust::Named(Arc::new(authorities(settings)?))
         };
-        let mut config = trust.client(identity(settings)?)?;
-        let protocols = settings.protocols.iter();
-        config.alpn_protocols = protocols.map(|name| name.as_bytes().to_vec()).collect();
+        let config = trust.client(identity(settings)?)?;
         Ok(Self {
             connector: TlsConnector::from(Arc::new(config)),
             server_name: settings.server_name.as_deref().map(name).transpose()?,
@@ -81,9 +69,7 @@ impl TlsClient {
     {
         let name = match &self.server_name {
             Some(name) => name.clone(),
-            None => {
-                name(host).map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?
-            }
+            None => name(host).map_err(|it| io::Error::new(io::ErrorKind::InvalidInput, it))?,
         };
         let connected = self.connector.connect(name, stream).await;
         connected.map_err(|error| in_plain_words(&error))
@@ -96,16 +82,12 @@ fn name(text: &str) -> Result<ServerName<'static>, TlsError> {
 
 /// Whom to trust: those that the settings name, else the system's.
 fn authorities(settings: &TlsSettings) -> Result<RootCertStore, TlsError> {
-    let files = match (&settings.ca_file, &settings.ca_path) {
-        (Some(_), Some(_)) => {
-            let reason = "either a file or a directory of authorities, not both";
-            return Err(TlsError::Combination(reason));
-        }
-        (Some(file), None) => vec![file.clone()],
-        (None, Some(directory)) => credentials::files_of(directory)?,
-        (None, None) => return system_authorities(),
-    };
-    Ok(credentials::authorities(&files)?)
+    let both = "either a file or a directory of authorities, not both";
+    match (settings.ca_file.as_deref(), settings.ca_path.as_deref()) {
+        (Some(_), Some(_)) => Err(TlsError::Combination(both)),
+        (None, None) => system_authorities(),
+        (file, directory) => Ok(credentials::authorities(file, directory)?),
+    }
 }
 
 /// Who this side says it is.

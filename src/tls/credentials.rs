@@ -98,13 +98,20 @@ impl<'a> Identity<'a> {
     }
 }
 
-/// The authorities in these files.
+/// Reads the authorities in `file`, else those in the files of `directory`.
 ///
 /// # Errors
 /// [`CredentialsError`].
-pub(crate) fn authorities(files: &[PathBuf]) -> Result<RootCertStore, CredentialsError> {
+pub(crate) fn authorities(
+    file: Option<&Path>,
+    directory: Option<&Path>,
+) -> Result<RootCertStore, CredentialsError> {
+    let files = match (file, directory) {
+        (None, Some(directory)) => files_of(directory)?,
+        _ => Vec::from_iter(file.map(Path::to_owned)),
+    };
     let mut store = RootCertStore::empty();
-    for file in files {
+    for file in &files {
         for certificate in certificates("authorities", file)? {
             let added = store.add(certificate);
             added.map_err(|error| unreadable("authorities", file, error))?;
@@ -114,10 +121,7 @@ pub(crate) fn authorities(files: &[PathBuf]) -> Result<RootCertStore, Credential
 }
 
 /// The files of a directory of authorities, in name order; at least one.
-///
-/// # Errors
-/// [`CredentialsError`].
-pub(crate) fn files_of(directory: &Path) -> Result<Vec<PathBuf>, CredentialsError> {
+fn files_of(directory: &Path) -> Result<Vec<PathBuf>, CredentialsError> {
     let kind = "directory of authorities";
     let failed = |error: io::Error| unreadable(kind, directory, error);
     let mut files = Vec::new();

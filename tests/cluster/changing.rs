@@ -2,6 +2,7 @@
 
 use std::net::Ipv4Addr;
 
+use herald::client::http::Method;
 use serde_json::{Value, json};
 
 use crate::support::cluster::{Server, TestCluster, within};
@@ -268,7 +269,11 @@ async fn who_failed_keeps_its_vote_until_an_operator_takes_it() {
     within(async || {
         // With two voters left, a stall of either costs the leader its lease for a moment.
         let leader = &cluster.servers[cluster.elects().await];
-        let Err(error) = leader.http().delete(&path, &json!(null)).await else {
+        let Err(error) = leader
+            .http()
+            .write(Method::DELETE, &path, &json!(null))
+            .await
+        else {
             return true;
         };
         let text = error.to_string();

@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use herald::client::http::RequestError;
+use herald::client::http::{Method, RequestError};
 use herald::clock;
 use nix::sys::signal::Signal;
 use serde_json::Value;
@@ -23,7 +23,11 @@ async fn register(server: &Server, service: &str) {
 /// The index of a read of the catalog, if there is an answer.
 async fn index(server: &Server, query: &str) -> Option<u64> {
     let path = format!("/v1/catalog/services{query}");
-    let (headers, _) = server.http().read::<Value>(&path).await.ok()?;
+    let (headers, _) = server
+        .http()
+        .read::<Value>(Method::GET, &path, String::new())
+        .await
+        .ok()?;
     headers["X-Consul-Index"].to_str().ok()?.parse().ok()
 }
 

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use herald::client::Transport;
 use herald::client::dns::{Answer, AskError, Question, ask};
-use herald::client::http::{HttpClient, RequestError};
+use herald::client::http::{HttpClient, Method, RequestError};
 use herald::task::Tasks;
 use serde_json::{Value, json};
 
@@ -286,7 +286,7 @@ async fn read(shared: Arc<Shared>, place: usize, stale: bool) {
 }
 
 async fn index(http: &HttpClient, path: &str) -> Result<u64, RequestError> {
-    let (headers, _) = http.read::<Value>(path).await?;
+    let (headers, _) = http.read::<Value>(Method::GET, path, String::new()).await?;
     let index = headers.get("X-Consul-Index").expect("reads have an index");
     Ok(index.to_str().unwrap().parse().unwrap())
 }

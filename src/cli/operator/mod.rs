@@ -11,7 +11,7 @@ use super::connection::{Connection, with_query};
 use super::members::Member;
 use super::table::table;
 use super::{Command, Definition, Exit, block_on, dispatch_below, flags, print};
-use crate::client::http::encode;
+use crate::client::http::{Method, encode};
 
 pub(super) const COMMANDS: [Command; 1] = [Command {
     name: "raft",
@@ -148,7 +148,8 @@ fn remove_peer(arguments: &[String]) -> Result<(), Exit> {
     };
     let client = options.connection.client()?;
     let path = with_query("/v1/operator/raft/peer", &[parameter]);
-    block_on(client.delete(&path, &Value::Null))?.context("Error removing the server")?;
+    block_on(client.write(Method::DELETE, &path, &Value::Null))?
+        .context("Error removing the server")?;
     print(&format!("Removed the server with {done}\n"));
     Ok(())
 }

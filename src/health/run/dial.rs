@@ -11,7 +11,7 @@ use std::sync::Arc;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 
-use crate::client::http::reason;
+use crate::client::exchange::reason;
 use crate::clock;
 
 use super::Deadline;

@@ -18,7 +18,8 @@ use super::dial::drive;
 use super::program::judge_code;
 use super::tail::Tail;
 use super::{Deadline, critical, report};
-use crate::client::http::{encode, explain, reason};
+use crate::client::exchange::{explain, reason};
+use crate::client::http::encode;
 use crate::health::Report;
 
 /// Octets of an answer that is JSON.

@@ -14,7 +14,7 @@ use url::Url;
 use super::dial::{Dialer, Target, drive};
 use super::tls::{Protocol, Security, Tls};
 use super::{Deadline, critical, report, text};
-use crate::client::http::{Call, explain};
+use crate::client::exchange::{Call, explain};
 use crate::health::{Http, Report};
 use crate::types::Status;
 
@@ -128,7 +128,7 @@ impl Run<'_> {
     /// The answer to a request, or to the last of those that redirects ask for.
     async fn follow(&self, mut ask: Ask) -> Result<Answer, String> {
         for _ in 0..=REDIRECTS_MAX {
-            let call = Call::new(ask.method.clone(), shown(ask.url.as_str()));
+            let call = Call(ask.method.clone(), shown(ask.url.as_str()));
             let failed = |problem: String| format!("{call}: {problem}");
             let answer = self.ask(&ask).await.map_err(failed)?;
             let location = match &answer.location {
@@ -137,7 +137,7 @@ impl Run<'_> {
             };
             ask = ask.redirect(answer.status, location).map_err(failed)?;
         }
-        let call = Call::new(ask.method, shown(ask.url.as_str()));
+        let call = Call(ask.method, shown(ask.url.as_str()));
         Err(format!("{call}: stopped after {REDIRECTS_MAX} redirects"))
     }
 

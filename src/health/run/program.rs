@@ -17,7 +17,7 @@ use tokio::process::{Child, Command};
 
 use super::tail::Tail;
 use super::{Deadline, critical, report};
-use crate::client::http::reason;
+use crate::client::exchange::reason;
 use crate::health::Report;
 use crate::types::Status;
 

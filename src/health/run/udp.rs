@@ -11,7 +11,7 @@ use tokio::net::UdpSocket;
 
 use super::dial::{Dialer, Target};
 use super::{Deadline, critical, passing};
-use crate::client::http::reason;
+use crate::client::exchange::reason;
 use crate::health::Report;
 
 /// How long a refusal is waited for: it takes one round trip, and silence is not worth more.

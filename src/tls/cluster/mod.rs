@@ -5,13 +5,12 @@
 //!
 //! Source: the reference's documentation of these settings.
 
-use std::fmt;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use rustls::client::verify_server_name;
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::crypto::ring;
 use rustls::pki_types::ServerName;
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{RootCertStore, ServerConfig};
@@ -89,24 +88,16 @@ impl TlsConfig {
 }
 
 /// Certificates and keys, loaded and checked. Clones share them.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
 pub struct Tls {
     /// `None` without a certificate.
+    #[debug("{}", acceptor.is_some())]
     acceptor: Option<TlsAcceptor>,
+    #[debug(skip)]
     connector: TlsConnector,
     server_name: ServerName<'static>,
     /// Whether those who connect as servers must have a server's certificate.
     checks_servers: bool,
-}
-
-impl fmt::Debug for Tls {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter
-            .debug_struct("Tls")
-            .field("accepts", &self.acceptor.is_some())
-            .field("server_name", &self.server_name)
-            .finish_non_exhaustive()
-    }
 }
 
 impl Tls {
@@ -122,10 +113,9 @@ impl Tls {
         }
         let name = server_name.trim_end_matches('.').to_owned();
         let name = ServerName::try_from(name.clone()).map_err(|_| TlsError::ClusterName(name))?;
-        let provider = Arc::new(ring::default_provider());
-        let files = files_of_authorities(config)?;
-        let authorities = Arc::new(credentials::authorities(&files)?);
-        let acceptor = acceptor(config, &authorities, &provider)?;
+        let (file, directory) = (config.ca_file.as_deref(), config.ca_path.as_deref());
+        let authorities = Arc::new(credentials::authorities(file, directory)?);
+        let acceptor = acceptor(config, &authorities)?;
         let trust = if config.verify_server_hostname {
             Trust::Named(authorities)
         } else if config.verify_outgoing {
@@ -134,7 +124,7 @@ impl Tls {
             Trust::AnyCertificate
         };
         Ok(Self {
-            acceptor: acceptor.map(TlsAcceptor::from),
+            acceptor,
             connector: TlsConnector::from(Arc::new(trust.client(identity(config)?)?)),
             server_name: name,
             checks_servers: config.verify_incoming && config.verify_server_hostname,
@@ -196,14 +186,6 @@ impl Tls {
     }
 }
 
-fn files_of_authorities(config: &TlsConfig) -> Result<Vec<PathBuf>, CredentialsError> {
-    match (&config.ca_file, &config.ca_path) {
-        (Some(file), _) => Ok(vec![file.clone()]),
-        (None, Some(directory)) => credentials::files_of(directory),
-        (None, None) => Ok(Vec::new()),
-    }
-}
-
 /// Certificate and key, if there are any.
 fn identity(config: &TlsConfig) -> Result<Option<Identity<'_>>, CredentialsError> {
     match (&config.cert_file, &config.key_file) {
@@ -214,24 +196,23 @@ fn identity(config: &TlsConfig) -> Result<Option<Identity<'_>>, CredentialsError
 
 fn acceptor(
     config: &TlsConfig,
-    authorities: &Arc<RootCertStore>,
-    provider: &Arc<CryptoProvider>,
-) -> Result<Option<Arc<ServerConfig>>, TlsError> {
+    roots: &Arc<RootCertStore>,
+) -> Result<Option<TlsAcceptor>, TlsError> {
     let Some(identity) = identity(config)? else {
         return Ok(None);
     };
-    let builder = ServerConfig::builder_with_provider(Arc::clone(provider))
+    let provider = Arc::new(ring::default_provider());
+    let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .map_err(TlsError::Versions)?;
     let builder = if config.verify_incoming {
-        let (authorities, provider) = (Arc::clone(authorities), Arc::clone(provider));
-        let verifier = WebPkiClientVerifier::builder_with_provider(authorities, provider);
+        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), provider);
         builder.with_client_cert_verifier(verifier.build()?)
     } else {
         builder.with_no_client_auth()
     };
     let config = identity.present(|chain, key| builder.with_single_cert(chain, key))?;
-    Ok(Some(Arc::new(config)))
+    Ok(Some(Arc::new(config).into()))
 }
 
 #[cfg(test)]
