@@ -101,7 +101,7 @@ pub(crate) fn reason(error: &io::Error) -> String {
 }
 
 /// An error with its causes, outermost first.
-pub(crate) fn explain(error: &dyn std::error::Error) -> String {
+fn explain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |error| error.source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }

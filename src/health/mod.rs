@@ -17,6 +17,5 @@ mod timers;
 
 pub use machine::{Actions, Input, Limits, Machine, Report};
 pub use mechanism::{Http, Mechanism, MechanismError, Schedule, Settings};
-pub use output::cap as cap_output;
 pub use run::{AliasTarget, FollowedCheck, Probe, Roots, Runner, RunnerConfig};
 pub use timers::Timers;

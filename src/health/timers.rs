@@ -5,19 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
 /// At most one deadline per key; setting, removing and finding the earliest take logarithmic time.
-#[derive(Debug)]
+#[derive(Debug, smart_default::SmartDefault)]
 pub struct Timers<K> {
     by_time: BTreeSet<(Instant, K)>,
     by_key: BTreeMap<K, Instant>,
-}
-
-impl<K> Default for Timers<K> {
-    fn default() -> Self {
-        Self {
-            by_time: BTreeSet::new(),
-            by_key: BTreeMap::new(),
-        }
-    }
 }
 
 impl<K: Ord + Clone> Timers<K> {

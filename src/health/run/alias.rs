@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Deadline, critical, passing, report, text};
+use super::{Deadline, Outcome, passing, report, text};
 use crate::health::Report;
 use crate::types::Status;
 
@@ -48,13 +48,12 @@ pub(super) async fn run(
     node: &str,
     service: &str,
     octets_max: usize,
-) -> Report {
+) -> Outcome {
     let late = |limit| format!("no answer about what is followed within {limit:?}");
     let deadline = Deadline::after(LOOK_LIMIT);
-    match deadline.or_late(probe.look(node, service), late).await {
-        Ok(AliasTarget::Known(checks)) => worst(&checks, octets_max),
-        Ok(AliasTarget::Unknown(what)) => critical(what),
-        Err(problem) => critical(problem),
+    match deadline.or_late(probe.look(node, service), late).await? {
+        AliasTarget::Known(checks) => Ok(worst(&checks, octets_max)),
+        AliasTarget::Unknown(what) => Err(what),
     }
 }
 

@@ -2,15 +2,13 @@
 //!
 //! **Invariant**: every address that a check connects to has passed the [`Guard`].
 
-use std::fmt;
-use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
-use std::pin::pin;
 use std::sync::Arc;
 
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 
+use crate::client::address::Target;
 use crate::client::exchange::reason;
 use crate::clock;
 
@@ -23,48 +21,20 @@ const LOOKUPS_MAX: usize = 64;
 /// Addresses of one name that are tried.
 const ADDRESSES_MAX: usize = 16;
 
-/// Host and port of a peer.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Target {
-    /// Host name or IP address; IPv6 without brackets.
-    pub(super) host: String,
-    pub(super) port: u16,
-}
-
-impl Target {
-    /// Reads `host:port`, with an IPv6 address in brackets.
-    pub(super) fn parse(text: &str) -> Result<Self, String> {
-        let invalid = |problem| format!("dial tcp: address {text}: {problem}");
-        let (host, port) = text
-            .rsplit_once(':')
-            .ok_or_else(|| invalid("missing port in address"))?;
-        let bare = host
-            .strip_prefix('[')
-            .and_then(|inner| inner.strip_suffix(']'));
-        if bare.is_none() && host.contains(':') {
-            return Err(invalid("too many colons in address"));
-        }
-        let port = port.parse().map_err(|_| invalid("invalid port"))?;
-        let host = match bare.unwrap_or(host) {
-            // As in Go: without a host, this machine.
-            "" => "localhost",
-            host => host,
-        };
-        Ok(Self {
-            host: host.to_owned(),
-            port,
-        })
+/// Reads `host:port`, with an IPv6 address in brackets.
+pub(super) fn parse_target(text: &str) -> Result<Target, String> {
+    let invalid = |problem| format!("dial tcp: address {text}: {problem}");
+    let parts = text.rsplit_once(':');
+    let (host, port) = parts.ok_or_else(|| invalid("missing port in address"))?;
+    if host.contains(':') && !(host.starts_with('[') && host.ends_with(']')) {
+        return Err(invalid("too many colons in address"));
     }
-}
-
-impl fmt::Display for Target {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.host.contains(':') {
-            write!(formatter, "[{}]:{}", self.host, self.port)
-        } else {
-            write!(formatter, "{}:{}", self.host, self.port)
-        }
-    }
+    let port = port.parse().map_err(|_| invalid("invalid port"))?;
+    Ok(match host {
+        // As in Go: without a host, this machine.
+        "" | "[]" => Target::new("localhost", port),
+        host => Target::new(host, port),
+    })
 }
 
 /// Connects to peers.
@@ -105,9 +75,8 @@ impl Dialer {
             .map_err(|error| failed(error.to_string()))?;
         match found {
             Ok(found) if !found.is_empty() => Ok(found),
-            Ok(_) => Err(failed("no such host".to_owned())),
-            Err(error) if error.raw_os_error().is_none() => Err(failed("no such host".to_owned())),
-            Err(error) => Err(failed(reason(&error))),
+            Err(error) if error.raw_os_error().is_some() => Err(failed(reason(&error))),
+            _ => Err(failed("no such host".to_owned())),
         }
     }
 
@@ -126,28 +95,12 @@ impl Dialer {
             let share = deadline.at.saturating_duration_since(clock::now()) / left;
             let error = match tokio::time::timeout(share, TcpStream::connect(address)).await {
                 Ok(Ok(stream)) => return Ok(stream),
-                Ok(Err(error)) => explain(*address, &error),
+                Ok(Err(error)) => format!("dial tcp {address}: {}", reason(&error)),
                 Err(_) => format!("dial tcp {address}: i/o timeout"),
             };
             first.get_or_insert(error);
         }
         Err(first.unwrap_or_else(|| late(deadline.limit)))
-    }
-}
-
-/// Why `address` was not reached.
-fn explain(address: SocketAddr, error: &io::Error) -> String {
-    format!("dial tcp {address}: {}", reason(error))
-}
-
-/// The result of `exchange`, for which `connection` must be driven meanwhile. A connection that
-/// ends first leaves behind what it has received.
-pub(super) async fn drive<T>(exchange: impl Future<Output = T>, connection: impl Future) -> T {
-    let mut exchange = pin!(exchange);
-    tokio::select! {
-        biased;
-        result = &mut exchange => result,
-        _ = connection => exchange.await,
     }
 }
 
@@ -163,7 +116,7 @@ mod tests {
             ("db.example:5432", "db.example:5432"),
             (":80", "localhost:80"),
         ] {
-            assert_eq!(Target::parse(text).unwrap().to_string(), shown);
+            assert_eq!(parse_target(text).unwrap().to_string(), shown);
         }
         for (text, problem) in [
             ("host", "missing port"),
@@ -172,14 +125,14 @@ mod tests {
             ("host:70000", "invalid port"),
             ("host:http", "invalid port"),
         ] {
-            let error = Target::parse(text).unwrap_err();
+            let error = parse_target(text).unwrap_err();
             assert!(error.contains(problem) && error.contains(text), "{error}");
         }
     }
 
     #[tokio::test]
     async fn a_name_that_is_none_says_so() {
-        let target = Target::parse("no-such-host.invalid:80").unwrap();
+        let target = parse_target("no-such-host.invalid:80").unwrap();
         let error = Dialer::new().addresses(&target).await.unwrap_err();
         assert_eq!(error, "dial tcp: lookup no-such-host.invalid: no such host");
     }
@@ -188,7 +141,7 @@ mod tests {
     async fn a_name_that_leads_to_a_closed_address_is_refused() {
         // The resolver takes a number for the address that it stands for.
         for host in ["169.254.169.254", "2852039166"] {
-            let target = Target::parse(&format!("{host}:80")).unwrap();
+            let target = parse_target(&format!("{host}:80")).unwrap();
             let error = Dialer::new().addresses(&target).await.unwrap_err();
             assert!(
                 error.starts_with("dial tcp 169.254.169.254:80: "),

@@ -6,139 +6,80 @@
 
 use std::path::Path;
 
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::body::{Bytes, Incoming};
+use hyper::Request;
 use hyper::header::{CONNECTION, CONTENT_TYPE, HOST};
-use hyper::{Method, Request, Response, StatusCode};
-use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use tokio::net::UnixStream;
 
-use super::dial::drive;
-use super::program::judge_code;
+use super::program::{judge_code, late};
 use super::tail::Tail;
-use super::{Deadline, critical, report};
-use crate::client::exchange::{explain, reason};
+use super::{Outcome, Run, report};
+use crate::client::exchange::{self, Body, reason};
 use crate::client::http::encode;
-use crate::health::Report;
 
 /// Octets of an answer that is JSON.
 const JSON_OCTETS_MAX: usize = 256 * 1024;
 /// Octets of a message that tells why the engine refuses.
 const REFUSAL_OCTETS_MAX: usize = 1_024;
 
-/// A program to be called.
-#[derive(Clone, Copy)]
-pub(super) struct Exec<'a> {
-    pub(super) socket: &'a Path,
-    pub(super) container: &'a str,
-    pub(super) args: &'a [String],
+pub(super) async fn run(run: Run<'_>, container: &str, args: &[String]) -> Outcome {
+    run.deadline.or_late(call(run, container, args), late).await
 }
 
-pub(super) async fn run(exec: Exec<'_>, deadline: Deadline, octets_max: usize) -> Report {
-    let late = |limit| format!("Timed out ({limit:?}) running check");
-    match deadline.or_late(call(exec, octets_max), late).await {
-        Ok((code, output)) => report(judge_code(Some(code)), output),
-        Err(error) => critical(error),
-    }
-}
-
-async fn call(exec: Exec<'_>, octets_max: usize) -> Result<(i64, String), String> {
-    let create = format!("/containers/{}/exec", encode(exec.container));
-    let body = json!({"AttachStdout": true, "AttachStderr": true, "Cmd": exec.args});
-    let created = ask_json(exec.socket, Method::POST, &create, Some(body)).await?;
+async fn call(run: Run<'_>, container: &str, args: &[String]) -> Outcome {
+    let socket = &run.runner.docker_socket;
+    let create = format!("/containers/{}/exec", encode(container));
+    let body = json!({"AttachStdout": true, "AttachStderr": true, "Cmd": args});
+    let created = read_json(ask(socket, &create, Some(body)).await?).await?;
     let id = created.get("Id").and_then(Value::as_str);
     let id = encode(id.ok_or("the container engine names no exec id")?);
-    let output = start(exec.socket, &id, octets_max).await?;
-    let state = ask_json(exec.socket, Method::GET, &format!("/exec/{id}/json"), None).await?;
+
+    let body = json!({"Detach": false, "Tty": false});
+    let mut started = ask(socket, &format!("/exec/{id}/start"), Some(body)).await?;
+    let mut output = Output::new(run.octets_max);
+    while let Some(octets) = started.next().await? {
+        output.push(&octets);
+    }
+    drop(started);
+
+    let state = read_json(ask(socket, &format!("/exec/{id}/json"), None).await?).await?;
     let code = state.get("ExitCode").and_then(Value::as_i64);
     let code = code.ok_or("the container engine tells no exit code")?;
-    Ok((code, output))
+    Ok(report(judge_code(Some(code)), output.tail.into_text()))
 }
 
-/// Starts the program and reads its output until it ends.
-async fn start(socket: &Path, id: &str, octets_max: usize) -> Result<String, String> {
-    let body = json!({"Detach": false, "Tty": false});
-    let path = format!("/exec/{id}/start");
-    ask(socket, Method::POST, &path, Some(body), async |answer| {
-        let mut output = Output::new(octets_max);
-        let mut body = answer.into_body();
-        while let Some(frame) = body.frame().await {
-            let frame = frame.map_err(|error| explain(&error))?;
-            output.push(&frame.into_data().unwrap_or_default());
-        }
-        Ok(output.tail.into_text())
-    })
-    .await
-}
-
-async fn ask_json(
-    socket: &Path,
-    method: Method,
-    path: &str,
-    body: Option<Value>,
-) -> Result<Value, String> {
-    ask(socket, method, path, body, async |answer| {
-        let octets = read(answer, JSON_OCTETS_MAX).await?;
-        serde_json::from_slice(&octets)
-            .map_err(|error| format!("cannot read the container engine's answer: {error}"))
-    })
-    .await
-}
-
-/// Sends one request on a connection of its own, and hands a good answer to `take`.
-async fn ask<T>(
-    socket: &Path,
-    method: Method,
-    path: &str,
-    body: Option<Value>,
-    take: impl AsyncFnOnce(Response<Incoming>) -> Result<T, String>,
-) -> Result<T, String> {
-    let stream = UnixStream::connect(socket).await.map_err(|error| {
-        let reason = reason(&error);
-        format!("dial unix {}: {reason}", socket.display())
-    })?;
-    let failed = |error: hyper::Error| format!("container engine: {}", explain(&error));
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake::<_, Full<Bytes>>(TokioIo::new(stream))
-            .await
-            .map_err(failed)?;
-    let body = body.map(|body| body.to_string()).unwrap_or_default();
-    let request = Request::builder()
-        .method(method)
-        .uri(path)
+/// Sends one request on a connection of its own: POST with a body, else GET. A refusal fails in the
+/// engine's own words, where it has some.
+async fn ask(socket: &Path, path: &str, body: Option<Value>) -> Result<Body, String> {
+    let unreached = |error| format!("dial unix {}: {}", socket.display(), reason(&error));
+    let stream = UnixStream::connect(socket).await.map_err(unreached)?;
+    let (request, body) = match body {
+        Some(body) => (Request::post(path), body.to_string()),
+        None => (Request::get(path), String::new()),
+    };
+    let request = request
         .header(HOST, "docker")
         .header(CONNECTION, "close")
         .header(CONTENT_TYPE, "application/json")
-        .body(Full::new(Bytes::from(body)))
+        .body(body.into())
         .map_err(|error| error.to_string())?;
-    let exchange = async {
-        let answer = sender.send_request(request).await.map_err(failed)?;
-        if answer.status().is_success() {
-            take(answer).await
-        } else {
-            Err(refusal(answer).await)
-        }
-    };
-    drive(exchange, connection).await
-}
-
-async fn read(answer: Response<Incoming>, octets_max: usize) -> Result<Bytes, String> {
-    let body = Limited::new(answer.into_body(), octets_max).collect().await;
-    body.map(http_body_util::Collected::to_bytes)
-        .map_err(|error| format!("container engine: {}", explain(error.as_ref())))
-}
-
-/// Why the engine refuses, in its own words where it has some.
-async fn refusal(answer: Response<Incoming>) -> String {
-    let status: StatusCode = answer.status();
-    let octets = read(answer, JSON_OCTETS_MAX).await.unwrap_or_default();
-    let message = serde_json::from_slice::<Value>(&octets).ok();
-    let message = message
-        .as_ref()
-        .and_then(|body| body.get("message")?.as_str());
+    let answer = exchange::send(Box::new(stream), request, None).await;
+    let answer = answer.map_err(|error| format!("container engine: {error}"))?;
+    let status = answer.status();
+    if status.is_success() {
+        return Ok(answer.into_body());
+    }
+    let refusal = read_json(answer.into_body()).await.unwrap_or_default();
+    let message = refusal.get("message").and_then(Value::as_str);
     let message = super::text(message.unwrap_or_default().as_bytes(), REFUSAL_OCTETS_MAX);
-    format!("container engine: {status}: {message}")
+    Err(format!("container engine: {status}: {message}"))
+}
+
+async fn read_json(body: Body) -> Result<Value, String> {
+    let octets = body.collect(JSON_OCTETS_MAX).await;
+    let octets = octets.map_err(|error| format!("container engine: {error}"))?;
+    serde_json::from_slice(&octets)
+        .map_err(|error| format!("cannot read the container engine's answer: {error}"))
 }
 
 /// Output of a program as the engine sends it: each part behind eight octets, of which the first

@@ -7,10 +7,10 @@ use h2::client::{ResponseFuture, SendRequest};
 use hyper::body::Bytes;
 use hyper::{HeaderMap, Request, StatusCode};
 
-use super::dial::{Dialer, Target, drive};
-use super::tls::{Security, Tls};
-use super::{Deadline, critical, http2, passing};
-use crate::health::Report;
+use super::dial::parse_target;
+use super::tls::Security;
+use super::{Outcome, Run, http2, passing};
+use crate::client::exchange::drive;
 
 const PATH: &str = "/grpc.health.v1.Health/Check";
 /// Octets of an answer; a proper one has seven.
@@ -22,40 +22,21 @@ const SERVING: u64 = 1;
 /// The code of a call that went well.
 const OK: &str = "0";
 
-pub(super) async fn run(
-    dialer: &Dialer,
-    tls: &Tls,
-    target: &str,
-    security: Option<Security<'_>>,
-    deadline: Deadline,
-) -> Report {
+pub(super) async fn run(run: Run<'_>, target: &str, security: Option<Security<'_>>) -> Outcome {
     let (address, service) = target.split_once('/').unwrap_or((target, ""));
-    let checked = async {
-        let parsed = Target::parse(address)?;
-        let opened = http2::open(dialer, tls, &parsed, security, deadline).await?;
-        let (sender, connection) = opened;
-        let scheme = if security.is_some() { "https" } else { "http" };
-        let call = call(sender, format!("{scheme}://{parsed}{PATH}"), service);
-        let late = |limit| format!("no answer within {limit:?}");
-        deadline.or_late(drive(call, connection), late).await
+    let failed = |error| format!("gRPC check {target}: {error}");
+    let parsed = parse_target(address).map_err(failed)?;
+    let (sender, connection) = http2::open(run, &parsed, security).await.map_err(failed)?;
+    let scheme = if security.is_some() { "https" } else { "http" };
+    let call = call(sender, format!("{scheme}://{parsed}{PATH}"), service);
+    let status = match run.answer(drive(call, connection)).await.map_err(failed)? {
+        SERVING => return Ok(passing(format!("gRPC check {target}: success"))),
+        0 => "UNKNOWN",
+        2 => "NOT_SERVING",
+        3 => "SERVICE_UNKNOWN",
+        other => &format!("in the unknown state {other}"),
     };
-    match checked.await {
-        Ok(SERVING) => passing(format!("gRPC check {target}: success")),
-        Ok(status) => critical(format!(
-            "gRPC check {target}: the service is {}",
-            status_name(status)
-        )),
-        Err(error) => critical(format!("gRPC check {target}: {error}")),
-    }
-}
-
-fn status_name(status: u64) -> String {
-    match status {
-        0 => "UNKNOWN".to_owned(),
-        2 => "NOT_SERVING".to_owned(),
-        3 => "SERVICE_UNKNOWN".to_owned(),
-        other => format!("in the unknown state {other}"),
-    }
+    Err(failed(format!("the service is {status}")))
 }
 
 /// The serving status that the peer tells.
@@ -135,33 +116,24 @@ fn request_message(service: &str) -> Result<Bytes, String> {
         message.extend_from_slice(service.as_bytes());
     }
     let total = u32::try_from(message.len()).unwrap_or_default();
-    let mut framed = vec![0];
-    framed.extend(total.to_be_bytes());
-    framed.extend(message);
-    Ok(framed.into())
+    Ok([&[0][..], &total.to_be_bytes(), &message].concat().into())
 }
 
 /// `HealthCheckResponse.status`; `None` where the octets are no such message. Fields that are not
 /// known are skipped.
 fn serving_status(octets: &[u8]) -> Option<u64> {
-    let (prefix, message) = octets.split_at_checked(5)?;
-    let [0, length @ ..] = prefix else {
+    let (&[0, length @ ..], message) = octets.split_first_chunk::<5>()? else {
         return None; // compressed, which nobody offered
     };
-    let length = u32::from_be_bytes(length.try_into().ok()?);
-    if usize::try_from(length).ok()? != message.len() {
+    if usize::try_from(u32::from_be_bytes(length)).ok()? != message.len() {
         return None;
     }
     let (mut status, mut rest) = (0, message);
     while !rest.is_empty() {
         let key = varint(&mut rest)?;
         match key & 7 {
-            0 => {
-                let value = varint(&mut rest)?;
-                if key >> 3 == 1 {
-                    status = value;
-                }
-            }
+            0 if key >> 3 == 1 => status = varint(&mut rest)?,
+            0 => _ = varint(&mut rest)?,
             1 => rest = rest.get(8..)?,
             2 => {
                 let length = usize::try_from(varint(&mut rest)?).ok()?;

@@ -1,20 +1,18 @@
 //! HTTP and HTTPS: the status of one request, after redirects that stay with the same peer.
 
-use http_body_util::{BodyExt, Full};
-use hyper::body::{Bytes, Incoming};
+use http_body_util::Full;
+use hyper::body::Bytes;
 use hyper::header::{
     ACCEPT, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, EXPECT, HOST, HeaderMap, HeaderName,
     HeaderValue, LOCATION, TE, TRAILER, TRANSFER_ENCODING, UPGRADE, USER_AGENT,
 };
 use hyper::{Method, Request, Response, StatusCode};
-use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite};
-use url::Url;
+use url::{Position, Url};
 
-use super::dial::{Dialer, Target, drive};
-use super::tls::{Protocol, Security, Tls};
-use super::{Deadline, critical, report, text};
-use crate::client::exchange::{Call, explain};
+use super::tls::{Protocol, Security};
+use super::{Outcome, Run, report, text};
+use crate::client::address::Target;
+use crate::client::exchange::{self, Body, Call};
 use crate::health::{Http, Report};
 use crate::types::Status;
 
@@ -39,24 +37,6 @@ const FRAMING: [HeaderName; 7] = [
     UPGRADE,
 ];
 
-/// An answer as far as it was read.
-struct Answer {
-    status: StatusCode,
-    /// Status as the peer wrote it, as in `404 Not Found`.
-    status_text: String,
-    location: Option<String>,
-    body: Vec<u8>,
-}
-
-/// What every request of one run shares.
-struct Run<'a> {
-    dialer: &'a Dialer,
-    tls: &'a Tls,
-    check: &'a Http,
-    deadline: Deadline,
-    octets_max: usize,
-}
-
 /// One request.
 struct Ask {
     method: Method,
@@ -65,46 +45,64 @@ struct Ask {
     body: Bytes,
 }
 
-pub(super) async fn run(
-    dialer: &Dialer,
-    tls: &Tls,
-    check: &Http,
-    deadline: Deadline,
-    octets_max: usize,
-) -> Report {
-    let run = Run {
-        dialer,
-        tls,
-        check,
-        deadline,
-        octets_max,
-    };
-    let answer = match Ask::new(check) {
-        Ok(ask) => run.follow(ask).await,
-        Err(problem) => Err(format!(
-            "{} {:?}: {problem}",
-            check.method,
-            shown(&check.url)
-        )),
-    };
-    match answer {
-        Ok(answer) => judge(check, &answer, octets_max),
-        Err(problem) => critical(problem),
+/// Judges the answer to the check's request, or to the last one that redirects ask for.
+pub(super) async fn run(run: Run<'_>, check: &Http) -> Outcome {
+    let invalid = |problem| format!("{} {:?}: {problem}", check.method, shown(&check.url));
+    let mut ask = Ask::new(check).map_err(invalid)?;
+    for _ in 0..=REDIRECTS_MAX {
+        let call = Call(ask.method.clone(), shown(ask.url.as_str()));
+        let failed = |problem: String| format!("{call}: {problem}");
+        let answer = send(run, check, &ask).await.map_err(failed)?;
+        let follows = !check.disable_redirects
+            && matches!(answer.status().as_u16(), 301 | 302 | 303 | 307 | 308);
+        let Some(location) = answer.headers().get(LOCATION).filter(|_| follows) else {
+            return Ok(judge(run, check, answer).await);
+        };
+        let location = String::from_utf8_lossy(location.as_bytes());
+        ask = ask.redirect(answer.status(), &location).map_err(failed)?;
     }
+    let call = Call(ask.method, shown(ask.url.as_str()));
+    Err(format!("{call}: stopped after {REDIRECTS_MAX} redirects"))
 }
 
-fn judge(check: &Http, answer: &Answer, octets_max: usize) -> Report {
-    let status = match answer.status {
-        status if status.is_success() => Status::Passing,
+/// Sends one request and reads the head of its answer.
+async fn send(run: Run<'_>, check: &Http, ask: &Ask) -> Result<Response<Body>, String> {
+    let name = &check.tls_server_name;
+    let security = Security::new(check.tls_skip_verify, name, Protocol::Http1);
+    let security = (ask.url.scheme() == "https").then_some(security);
+    let late = |limit| format!("tls: no handshake within {limit:?}");
+    let stream = run.connect(&ask.target()?, security, late).await?;
+    let sent = exchange::send(stream, ask.request()?, Some(HEAD_OCTETS_MAX));
+    run.answer(sent).await
+}
+
+async fn judge(run: Run<'_>, check: &Http, mut answer: Response<Body>) -> Report {
+    let code = answer.status();
+    let status = match code {
+        code if code.is_success() => Status::Passing,
         StatusCode::TOO_MANY_REQUESTS => Status::Warning,
         _ => Status::Critical,
     };
-    let (method, said) = (&check.method, &answer.status_text);
-    let (url, body) = (shown(&check.url), text(&answer.body, octets_max));
-    report(
-        status,
-        format!("HTTP {method} {url}: {said} Output: {body}"),
-    )
+    // The status is shown as the peer wrote it, as in `404 Not Found`.
+    let reason = match answer.extensions().get::<hyper::ext::ReasonPhrase>() {
+        Some(own) => text(own.as_bytes(), REASON_OCTETS_MAX),
+        None => code.canonical_reason().unwrap_or_default().to_owned(),
+    };
+    let said = format!("{} {reason}", code.as_u16());
+    let mut body = Vec::new();
+    let reading = async {
+        while body.len() < run.octets_max
+            && let Ok(Some(octets)) = answer.body_mut().next().await
+        {
+            body.extend(octets.iter().take(run.octets_max - body.len()));
+        }
+    };
+    // The head decides; a body that does not end in time is shown as far as it came.
+    run.deadline.within(reading).await;
+    let (method, said) = (&check.method, said.trim_end());
+    let (url, body) = (shown(&check.url), text(&body, run.octets_max));
+    let output = format!("HTTP {method} {url}: {said} Output: {body}");
+    report(status, output)
 }
 
 /// A URL as everybody may see it: without the password.
@@ -124,106 +122,6 @@ fn shown(url: &str) -> String {
     }
 }
 
-impl Run<'_> {
-    /// The answer to a request, or to the last of those that redirects ask for.
-    async fn follow(&self, mut ask: Ask) -> Result<Answer, String> {
-        for _ in 0..=REDIRECTS_MAX {
-            let call = Call(ask.method.clone(), shown(ask.url.as_str()));
-            let failed = |problem: String| format!("{call}: {problem}");
-            let answer = self.ask(&ask).await.map_err(failed)?;
-            let location = match &answer.location {
-                Some(location) if !self.check.disable_redirects => location,
-                _ => return Ok(answer),
-            };
-            ask = ask.redirect(answer.status, location).map_err(failed)?;
-        }
-        let call = Call(ask.method, shown(ask.url.as_str()));
-        Err(format!("{call}: stopped after {REDIRECTS_MAX} redirects"))
-    }
-
-    async fn ask(&self, ask: &Ask) -> Result<Answer, String> {
-        let target = ask.target()?;
-        let stream = self.dialer.connect(&target, self.deadline).await?;
-        if ask.url.scheme() != "https" {
-            return self.exchange(ask, stream).await;
-        }
-        let security = Security {
-            skip_verify: self.check.tls_skip_verify,
-            server_name: &self.check.tls_server_name,
-            protocol: Protocol::Http1,
-        };
-        let secured = self.tls.secure(stream, &target.host, security);
-        let late = |limit| format!("tls: no handshake within {limit:?}");
-        self.exchange(ask, self.deadline.or_late(secured, late).await?)
-            .await
-    }
-
-    /// Sends the request and reads the answer: its head in time, of its body what comes in time.
-    async fn exchange<S>(&self, ask: &Ask, stream: S) -> Result<Answer, String>
-    where
-        S: AsyncRead + AsyncWrite + Unpin,
-    {
-        let (mut sender, connection) = hyper::client::conn::http1::Builder::new()
-            .max_buf_size(HEAD_OCTETS_MAX)
-            .handshake(TokioIo::new(stream))
-            .await
-            .map_err(|error| explain(&error))?;
-        let request = ask.request()?;
-        let exchange = async {
-            let sent = async {
-                let answer = sender.send_request(request).await;
-                answer.map_err(|error| explain(&error))
-            };
-            let late = |limit| format!("no answer within {limit:?}");
-            let answer = self.deadline.or_late(sent, late).await?;
-            Ok(self.read(answer).await)
-        };
-        drive(exchange, connection).await
-    }
-
-    async fn read(&self, answer: Response<Incoming>) -> Answer {
-        let status = answer.status();
-        let reason = answer.extensions().get::<hyper::ext::ReasonPhrase>();
-        let reason = match reason {
-            Some(own) => text(own.as_bytes(), REASON_OCTETS_MAX),
-            None => status.canonical_reason().unwrap_or_default().to_owned(),
-        };
-        let location = answer.headers().get(LOCATION).filter(|_| redirects(status));
-        let location = location.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
-        let follows = location.is_some() && !self.check.disable_redirects;
-        let mut body = Vec::new();
-        if !follows {
-            let reading = read_body(answer.into_body(), self.octets_max, &mut body);
-            // The head decides; a body that does not come to its end in time is shown as far as
-            // it came.
-            let _ = self.deadline.within(reading).await;
-        }
-        Answer {
-            status,
-            status_text: format!("{} {reason}", status.as_u16())
-                .trim_end()
-                .to_owned(),
-            location,
-            body,
-        }
-    }
-}
-
-async fn read_body(mut body: Incoming, octets_max: usize, read: &mut Vec<u8>) {
-    while read.len() < octets_max {
-        let Some(Ok(frame)) = body.frame().await else {
-            return;
-        };
-        let octets = frame.into_data().unwrap_or_default();
-        let room = octets_max - read.len();
-        read.extend(octets.iter().take(room));
-    }
-}
-
-fn redirects(status: StatusCode) -> bool {
-    matches!(status.as_u16(), 301 | 302 | 303 | 307 | 308)
-}
-
 impl Ask {
     fn new(check: &Http) -> Result<Self, String> {
         let url = Url::parse(&check.url).map_err(|error| error.to_string())?;
@@ -239,41 +137,26 @@ impl Ask {
 
     /// The request that a redirect asks for. It stays with the same host and port: whoever can
     /// register a check must not make this machine ask others by way of a service of its own.
-    fn redirect(self, status: StatusCode, location: &str) -> Result<Self, String> {
-        let refused = || {
-            format!("redirect to {location:?} is not followed: it leads to another host or port")
-        };
-        let url = self
-            .url
-            .join(location)
-            .map_err(|error| format!("redirect to {location:?} is not followed: {error}"))?;
-        let place = |url: &Url| {
-            (
-                url.host_str().map(str::to_owned),
-                url.port_or_known_default(),
-            )
-        };
-        if place(&url) != place(&self.url) || !matches!(url.scheme(), "http" | "https") {
-            return Err(refused());
+    fn redirect(mut self, status: StatusCode, location: &str) -> Result<Self, String> {
+        let refused = |why: &str| format!("redirect to {location:?} is not followed: {why}");
+        let url = self.url.join(location);
+        let url = url.map_err(|error| refused(&error.to_string()))?;
+        if url.host_str() != self.url.host_str()
+            || url.port_or_known_default() != self.url.port_or_known_default()
+            || !matches!(url.scheme(), "http" | "https")
+        {
+            return Err(refused("it leads to another host or port"));
         }
         if self.url.scheme() == "https" && url.scheme() != "https" {
             // The headers of the check may hold secrets.
-            return Err(format!(
-                "redirect to {location:?} is not followed: it leaves TLS"
-            ));
+            return Err(refused("it leaves TLS"));
         }
         // A method that may have changed something is not repeated (RFC 9110 §15.4.2 to §15.4.4).
-        let repeats = matches!(status.as_u16(), 307 | 308) || self.method == Method::HEAD;
-        Ok(if repeats {
-            Self { url, ..self }
-        } else {
-            Self {
-                method: Method::GET,
-                body: Bytes::new(),
-                url,
-                headers: self.headers,
-            }
-        })
+        if !matches!(status.as_u16(), 307 | 308) && self.method != Method::HEAD {
+            self.method = Method::GET;
+            self.body = Bytes::new();
+        }
+        Ok(Self { url, ..self })
     }
 
     fn target(&self) -> Result<Target, String> {
@@ -282,24 +165,14 @@ impl Ask {
             return Err(format!("unsupported protocol scheme {scheme:?}"));
         }
         let host = self.url.host_str().ok_or("no Host in request URL")?;
-        let host = host
-            .strip_prefix('[')
-            .and_then(|inner| inner.strip_suffix(']'))
-            .unwrap_or(host);
-        Ok(Target {
-            host: host.to_owned(),
-            port: self.url.port_or_known_default().unwrap_or(80),
-        })
+        let port = self.url.port_or_known_default().unwrap_or(80);
+        Ok(Target::new(host, port))
     }
 
     fn request(&self) -> Result<Request<Full<Bytes>>, String> {
-        let mut path = self.url.path().to_owned();
-        if let Some(query) = self.url.query() {
-            path = format!("{path}?{query}");
-        }
         let mut request = Request::builder()
             .method(self.method.clone())
-            .uri(path)
+            .uri(&self.url[Position::BeforePath..Position::AfterQuery])
             .body(Full::new(self.body.clone()))
             .map_err(|error| error.to_string())?;
         request.headers_mut().clone_from(&self.headers);
@@ -322,11 +195,8 @@ fn headers(check: &Http, url: &Url) -> Result<HeaderMap, String> {
             added.map_err(|_| "too many headers".to_owned())?;
         }
     }
-    let host = match url.port() {
-        Some(port) => format!("{}:{port}", url.host_str().unwrap_or_default()),
-        None => url.host_str().unwrap_or_default().to_owned(),
-    };
-    let host = HeaderValue::from_str(&host).map_err(|_| invalid("Host"))?;
+    let host = &url[Position::BeforeHost..Position::AfterPort];
+    let host = HeaderValue::from_str(host).map_err(|_| invalid("Host"))?;
     for (name, value) in [
         (HOST, host),
         (USER_AGENT, USER_AGENT_CHECK),

@@ -13,7 +13,6 @@ mod grpc;
 mod guard;
 mod http;
 mod http2;
-mod ping;
 mod program;
 mod tail;
 mod tcp;
@@ -25,10 +24,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::client::address::Target;
+use crate::client::exchange::Stream;
 use crate::clock;
 use crate::types::{Network, Status};
 
-use super::{Mechanism, Report};
+use super::{Mechanism, Report, Schedule};
 
 pub use self::alias::{AliasTarget, FollowedCheck, Probe};
 use self::dial::Dialer;
@@ -39,21 +40,14 @@ use self::tls::{Protocol, Security, Tls};
 const FAILURE_OCTETS_MAX: usize = 4_096;
 
 /// Where runners find what they need on this machine.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, smart_default::SmartDefault)]
 pub struct RunnerConfig {
     /// Socket of the container engine. Default `/var/run/docker.sock`.
+    #[default("/var/run/docker.sock")]
     pub docker_socket: PathBuf,
     /// Whom certificates must lead to. Default: whom the system trusts.
+    #[default(Roots::System)]
     pub roots: Roots,
-}
-
-impl Default for RunnerConfig {
-    fn default() -> Self {
-        Self {
-            docker_socket: "/var/run/docker.sock".into(),
-            roots: Roots::System,
-        }
-    }
 }
 
 /// Carries out runs. What they share (trusted certificates, the bound of name lookups) is here.
@@ -86,7 +80,7 @@ impl Deadline {
         tokio::time::timeout_at(self.at, work).await.ok()
     }
 
-    /// The same for work that fails with a text; `late` says what was not done in time.
+    /// Awaits `work`, which fails with a text; `late` words the failure after the deadline.
     async fn or_late<T>(
         self,
         work: impl Future<Output = Result<T, String>>,
@@ -94,6 +88,41 @@ impl Deadline {
     ) -> Result<T, String> {
         let limit = self.limit;
         self.within(work).await.unwrap_or_else(|| Err(late(limit)))
+    }
+}
+
+/// The means and the bounds of one run.
+#[derive(Clone, Copy)]
+struct Run<'a> {
+    runner: &'a Runner,
+    deadline: Deadline,
+    /// Most octets of the peer's output that are kept.
+    octets_max: usize,
+}
+
+/// The report of a run, or the failure that makes it critical.
+type Outcome = Result<Report, String>;
+
+impl Run<'_> {
+    /// Connects to `target`, over TLS where there is `security`. `late` words a late handshake.
+    async fn connect(
+        self,
+        target: &Target,
+        security: Option<Security<'_>>,
+        late: impl FnOnce(Duration) -> String,
+    ) -> Result<Box<dyn Stream>, String> {
+        let stream = self.runner.dialer.connect(target, self.deadline).await?;
+        let Some(security) = security else {
+            return Ok(Box::new(stream));
+        };
+        let secured = self.runner.tls.secure(stream, &target.host, security);
+        Ok(Box::new(self.deadline.or_late(secured, late).await?))
+    }
+
+    /// Awaits the peer's answer until the deadline.
+    async fn answer<T>(self, work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+        let late = |limit| format!("no answer within {limit:?}");
+        self.deadline.or_late(work, late).await
     }
 }
 
@@ -123,11 +152,13 @@ impl Runner {
         octets_max: usize,
         probe: &impl Probe,
     ) -> Report {
-        match mechanism {
-            Mechanism::Http(schedule, check) => {
-                let deadline = Deadline::after(schedule.timeout);
-                http::run(&self.dialer, &self.tls, check, deadline, octets_max).await
-            }
+        let run = |schedule: &Schedule| Run {
+            runner: self,
+            deadline: Deadline::after(schedule.timeout),
+            octets_max,
+        };
+        let outcome = match mechanism {
+            Mechanism::Http(schedule, check) => http::run(run(schedule), check).await,
             Mechanism::Tcp {
                 schedule,
                 target,
@@ -135,14 +166,10 @@ impl Runner {
                 tls_skip_verify,
                 tls_server_name,
             } => {
-                let security =
-                    tls.then(|| Security::new(*tls_skip_verify, tls_server_name, Protocol::Any));
-                let deadline = Deadline::after(schedule.timeout);
-                tcp::run(&self.dialer, &self.tls, target, security, deadline).await
+                let security = Security::new(*tls_skip_verify, tls_server_name, Protocol::Any);
+                tcp::run(run(schedule), target, tls.then_some(security)).await
             }
-            Mechanism::Udp(schedule, target) => {
-                udp::run(&self.dialer, target, Deadline::after(schedule.timeout)).await
-            }
+            Mechanism::Udp(schedule, target) => udp::run(run(schedule), target).await,
             Mechanism::Grpc {
                 schedule,
                 target,
@@ -150,10 +177,8 @@ impl Runner {
                 tls_skip_verify,
                 tls_server_name,
             } => {
-                let security =
-                    tls.then(|| Security::new(*tls_skip_verify, tls_server_name, Protocol::Http2));
-                let deadline = Deadline::after(schedule.timeout);
-                grpc::run(&self.dialer, &self.tls, target, security, deadline).await
+                let security = Security::new(*tls_skip_verify, tls_server_name, Protocol::Http2);
+                grpc::run(run(schedule), target, tls.then_some(security)).await
             }
             Mechanism::H2Ping {
                 schedule,
@@ -161,46 +186,32 @@ impl Runner {
                 tls,
                 tls_skip_verify,
             } => {
-                let security = tls.then(|| Security::new(*tls_skip_verify, "", Protocol::Http2));
-                let deadline = Deadline::after(schedule.timeout);
-                ping::run(&self.dialer, &self.tls, target, security, deadline).await
+                let security = Security::new(*tls_skip_verify, "", Protocol::Http2);
+                http2::ping(run(schedule), target, tls.then_some(security)).await
             }
-            Mechanism::Script(schedule, args) => {
-                program::run(args, Deadline::after(schedule.timeout), octets_max).await
-            }
-            Mechanism::OsService(schedule, name) => {
-                let deadline = Deadline::after(schedule.timeout);
-                program::run_os_service(name, deadline, octets_max).await
-            }
+            Mechanism::Script(schedule, args) => program::run(run(schedule), args).await,
+            Mechanism::OsService(schedule, name) => program::os_service(run(schedule), name).await,
             Mechanism::Docker {
                 schedule,
                 container,
                 args,
                 ..
-            } => {
-                let exec = docker::Exec {
-                    socket: &self.docker_socket,
-                    container,
-                    args,
-                };
-                docker::run(exec, Deadline::after(schedule.timeout), octets_max).await
-            }
+            } => docker::run(run(schedule), container, args).await,
             Mechanism::Alias { node, service } => {
                 alias::run(probe, node, service, octets_max).await
             }
-            Mechanism::Ttl(_) | Mechanism::Maintenance => critical("this check does not run"),
-        }
+            Mechanism::Ttl(_) | Mechanism::Maintenance => Err("this check does not run".to_owned()),
+        };
+        // A failure may quote what the peer has sent, so it is cut.
+        outcome.unwrap_or_else(|failure| {
+            let output = text(failure.as_bytes(), FAILURE_OCTETS_MAX);
+            report(Status::Critical, output)
+        })
     }
 }
 
 fn passing(output: impl Into<Box<str>>) -> Report {
     report(Status::Passing, output)
-}
-
-/// A run that failed. The text may quote what the peer has sent, so it is cut.
-fn critical(failure: impl AsRef<str>) -> Report {
-    let failure = failure.as_ref().as_bytes();
-    report(Status::Critical, text(failure, FAILURE_OCTETS_MAX))
 }
 
 fn report(status: Status, output: impl Into<Box<str>>) -> Report {
@@ -214,7 +225,5 @@ fn report(status: Status, output: impl Into<Box<str>>) -> Report {
 fn text(octets: &[u8], octets_max: usize) -> String {
     let text = String::from_utf8_lossy(octets);
     // A replacement is longer than what it replaces.
-    let ends = (0..=octets_max.min(text.len())).rev();
-    let mut cuts = ends.filter_map(|end| text.get(..end));
-    cuts.next().unwrap_or_default().to_owned()
+    super::output::head(&text, octets_max).to_owned()
 }

@@ -8,6 +8,7 @@
 use std::io;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{ExitStatus, Stdio};
+use std::time::Duration;
 
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
@@ -16,9 +17,8 @@ use tokio::net::unix::pipe::Receiver;
 use tokio::process::{Child, Command};
 
 use super::tail::Tail;
-use super::{Deadline, critical, report};
+use super::{Outcome, Run, passing, report};
 use crate::client::exchange::reason;
-use crate::health::Report;
 use crate::types::Status;
 
 /// Octets read at a time.
@@ -44,60 +44,32 @@ const WITHHELD: [&str; 10] = [
     "NOTIFY_SOCKET",
 ];
 
-/// What became of a program.
-struct ProgramOutcome {
-    /// `None` where it did not end in time.
-    status: Option<ExitStatus>,
-    output: String,
-}
-
-pub(super) async fn run(args: &[String], deadline: Deadline, octets_max: usize) -> Report {
-    match carry_out(args, deadline, octets_max).await {
-        Ok(ProgramOutcome { status: None, .. }) => critical(late(deadline)),
-        Ok(ProgramOutcome {
-            status: Some(status),
-            output,
-        }) => judge(status, output),
-        Err(error) => critical(error),
-    }
-}
-
-/// State of a service of the operating system, as its manager tells it.
-pub(super) async fn run_os_service(name: &str, deadline: Deadline, octets_max: usize) -> Report {
-    let args = [SERVICE_MANAGER, "is-active", "--", name].map(str::to_owned);
-    match carry_out(&args, deadline, octets_max).await {
-        Ok(ProgramOutcome { status: None, .. }) => critical(late(deadline)),
-        Ok(ProgramOutcome {
-            status: Some(status),
-            output,
-        }) => {
-            let said = output.trim();
-            if status.success() {
-                report(
-                    Status::Passing,
-                    format!("Service {name:?} is healthy: {said}"),
-                )
-            } else {
-                critical(format!("service {name:?} is not healthy: {said}"))
-            }
-        }
-        Err(error) => critical(format!(
-            "no service manager to ask about service {name:?}: {error}"
-        )),
-    }
-}
-
-fn late(deadline: Deadline) -> String {
-    format!("Timed out ({:?}) running check", deadline.limit)
-}
-
-fn judge(status: ExitStatus, output: String) -> Report {
-    let code = status.code();
+pub(super) async fn run(run: Run<'_>, args: &[String]) -> Outcome {
+    let ended = carry_out(run, args).await?;
+    let (status, output) = ended.ok_or_else(|| late(run.deadline.limit))?;
     let output = match status.signal() {
         Some(signal) if output.is_empty() => format!("ended by signal {signal}"),
         _ => output,
     };
-    report(judge_code(code.map(i64::from)), output)
+    Ok(report(judge_code(status.code().map(i64::from)), output))
+}
+
+/// State of a service of the operating system, as its manager tells it.
+pub(super) async fn os_service(run: Run<'_>, name: &str) -> Outcome {
+    let args = [SERVICE_MANAGER, "is-active", "--", name].map(str::to_owned);
+    let failed = |error| format!("no service manager to ask about service {name:?}: {error}");
+    let ended = carry_out(run, &args).await.map_err(failed)?;
+    let (status, output) = ended.ok_or_else(|| late(run.deadline.limit))?;
+    let said = output.trim();
+    if !status.success() {
+        return Err(format!("service {name:?} is not healthy: {said}"));
+    }
+    Ok(passing(format!("Service {name:?} is healthy: {said}")))
+}
+
+/// The output of a check whose program did not end within `limit`.
+pub(super) fn late(limit: Duration) -> String {
+    format!("Timed out ({limit:?}) running check")
 }
 
 /// What an exit code means; without one, a signal ended the program.
@@ -109,28 +81,18 @@ pub(super) fn judge_code(code: Option<i64>) -> Status {
     }
 }
 
-async fn carry_out(
-    args: &[String],
-    deadline: Deadline,
-    octets_max: usize,
-) -> Result<ProgramOutcome, String> {
+/// Runs a program, and returns its exit status and output; `None` if it did not end in time.
+async fn carry_out(run: Run<'_>, args: &[String]) -> Result<Option<(ExitStatus, String)>, String> {
     let (mut program, mut pipe) = start(args)?;
-    let mut tail = Tail::new(octets_max);
-    let end = deadline.within(watch(&mut program.child, &mut pipe, &mut tail));
-    let Some(ended) = end.await else {
+    let mut tail = Tail::new(run.octets_max);
+    let end = watch(&mut program.0, &mut pipe, &mut tail);
+    let Some(ended) = run.deadline.within(end).await else {
         // Dropping the program ends it whole.
-        return Ok(ProgramOutcome {
-            status: None,
-            output: String::new(),
-        });
+        return Ok(None);
     };
     let status = ended.map_err(|error| format!("cannot wait for the program: {error}"))?;
-    program.has_ended = true;
     read_left(&pipe, &mut tail);
-    Ok(ProgramOutcome {
-        status: Some(status),
-        output: tail.into_text(),
-    })
+    Ok(Some((status, tail.into_text())))
 }
 
 /// Starts a program whose output and errors come through one pipe.
@@ -165,11 +127,7 @@ fn start(args: &[String]) -> Result<(Program, Receiver), String> {
         .map_err(failed)?;
     // It holds this process's ends for writing.
     drop(command);
-    let program = Program {
-        child,
-        has_ended: false,
-    };
-    Ok((program, pipe))
+    Ok((Program(child), pipe))
 }
 
 /// Reads along until the program ends. Once nothing holds the pipe open, only its end counts.
@@ -199,16 +157,12 @@ fn read_left(pipe: &Receiver, tail: &mut Tail) {
 }
 
 /// A running program. Dropped before it has ended, it is killed with all of its group.
-struct Program {
-    child: Child,
-    has_ended: bool,
-}
+struct Program(Child);
 
 impl Drop for Program {
     fn drop(&mut self) {
-        // Nobody has waited for the leader yet, so its number still belongs to its group.
-        let group = self.child.id().and_then(|id| i32::try_from(id).ok());
-        if let Some(group) = group.filter(|_| !self.has_ended) {
+        // A child has an id only until it is reaped, so the number still belongs to its group.
+        if let Some(group) = self.0.id().and_then(|id| i32::try_from(id).ok()) {
             // It fails only where the whole group has ended by itself.
             let _ = killpg(Pid::from_raw(group), Signal::SIGKILL);
         }

@@ -92,17 +92,7 @@ impl Tls {
     }
 
     fn config(&self, security: Security<'_>) -> Result<Arc<ClientConfig>, String> {
-        let [any, http1, http2] = &self.configs;
-        let [verifying, accepting] = match security.protocol {
-            Protocol::Any => any,
-            Protocol::Http1 => http1,
-            Protocol::Http2 => http2,
-        };
-        let cell = if security.skip_verify {
-            accepting
-        } else {
-            verifying
-        };
+        let cell = &self.configs[security.protocol as usize][usize::from(security.skip_verify)];
         if let Some(config) = cell.get() {
             return Ok(Arc::clone(config));
         }
