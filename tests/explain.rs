@@ -225,7 +225,7 @@ mod reasons {
         );
         let explanation = world.explain("v1.blue.web.service.consul A").await;
         assert_eq!(
-            (explanation.rule, explanation.tags),
+            (explanation.rule.as_str(), explanation.tags),
             ("several tags", vec!["v1".to_owned(), "blue".to_owned()])
         );
         let (included, excluded) = world.instances("v2.web.service.consul A").await;
@@ -427,7 +427,10 @@ www.example A | static zone | SERVFAIL | zone example.
                 panic!("{line}");
             };
             let explanation = world.explain(question).await;
-            let found = (explanation.rule, explanation.answers[1].status.as_str());
+            let found = (
+                explanation.rule.as_str(),
+                explanation.answers[1].status.as_str(),
+            );
             assert_eq!(found, (rule, status), "{question}: {}", explanation.meaning);
             assert!(
                 explanation.meaning.contains(meaning),
@@ -804,7 +807,7 @@ mod without_a_catalog {
         }
         let apex = world.explain("consul SOA").await;
         assert_eq!(
-            (apex.rule, apex.answers[0].status.as_str()),
+            (apex.rule.as_str(), apex.answers[0].status.as_str()),
             ("apex", "NOERROR")
         );
     }

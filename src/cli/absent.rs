@@ -6,54 +6,24 @@ use anyhow::anyhow;
 
 use super::Exit;
 
-/// Commands to come: name, and what is missing until then.
-const LATER: [(&str, &str); 3] = [
-    ("kv", "herald has no key/value store"),
-    ("lock", "locks need a key/value store, and herald has none"),
-    ("snapshot", "herald does not hand out snapshots"),
-];
-
-/// Commands that are not offered: name, and why.
-const NOT_OFFERED: [(&str, &str); 11] = [
-    ("acl", "herald has no access control lists"),
-    (
-        "config",
-        "configuration entries are for a service mesh, and herald is none",
-    ),
-    ("connect", "herald is not a service mesh"),
-    (
-        "debug",
-        "`herald info` and `herald monitor` show what an agent does",
-    ),
-    ("exec", "herald does not run commands on other machines"),
-    (
-        "intention",
-        "intentions are for a service mesh, and herald is none",
-    ),
-    ("login", "herald has no access control lists"),
-    ("logout", "herald has no access control lists"),
-    ("peering", "herald has no cluster peering"),
-    (
-        "tls",
-        "certificates are made with a tool of their own, such as openssl",
-    ),
-    (
-        "troubleshoot",
-        "it examines a service mesh, and herald is none",
-    ),
-];
-
 /// The refusal of the command `name`; `None` if it is not one of these.
 pub(super) fn refusal(name: &str) -> Option<Exit> {
-    let reason = |list: &[(&str, &'static str)]| {
-        let found = list.iter().find(|(known, _)| *known == name);
-        found.map(|(_, reason)| *reason)
+    let reason = match name {
+        "kv" => "not there yet: herald has no key/value store",
+        "lock" => "not there yet: locks need a key/value store, and herald has none",
+        "snapshot" => "not there yet: herald does not hand out snapshots",
+        "acl" | "login" | "logout" => "not offered: herald has no access control lists",
+        "config" => "not offered: configuration entries are for a service mesh, and herald is none",
+        "connect" => "not offered: herald is not a service mesh",
+        "debug" => "not offered: `herald info` and `herald monitor` show what an agent does",
+        "exec" => "not offered: herald does not run commands on other machines",
+        "intention" => "not offered: intentions are for a service mesh, and herald is none",
+        "peering" => "not offered: herald has no cluster peering",
+        "tls" => "not offered: certificates are made with a tool of their own, such as openssl",
+        "troubleshoot" => "not offered: it examines a service mesh, and herald is none",
+        _ => return None,
     };
-    if let Some(reason) = reason(&NOT_OFFERED) {
-        return Some(anyhow!("The command {name:?} is not offered: {reason}.").into());
-    }
-    let missing = reason(&LATER)?;
-    Some(anyhow!("The command {name:?} is not there yet: {missing}.").into())
+    Some(anyhow!("The command {name:?} is {reason}.").into())
 }
 
 #[cfg(test)]
@@ -63,12 +33,8 @@ mod tests {
 
     #[test]
     fn no_command_is_both_there_and_refused() {
-        let refused = LATER.iter().chain(&NOT_OFFERED);
-        for (name, _) in refused {
-            assert!(
-                COMMANDS.iter().all(|command| command.name != *name),
-                "{name}"
-            );
+        for command in &COMMANDS {
+            assert!(refusal(command.name).is_none(), "{}", command.name);
         }
     }
 }

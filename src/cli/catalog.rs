@@ -4,34 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Context;
 use clap::CommandFactory as _;
-use serde::{Deserialize, Deserializer};
+use itertools::Itertools;
+use serde::Deserialize;
 
-use super::connection::{Connection, ServerRead, with_query};
-use super::table::table;
-use super::text::escape;
-use super::{Command, Definition, Exit, block_on, dispatch_below, flags, print};
+use super::connection::{Connection, ServerRead, parameter, with_query};
+use super::table::{row, table};
+use super::text::{escape, pairs};
+use super::{Command, Definition, Exit, block_on, commands, dispatch_below, flags, print};
 use crate::client::http::encode;
 
-pub(super) const COMMANDS: [Command; 3] = [
-    Command {
-        name: "datacenters",
-        about: "Lists all known datacenters",
-        definition: Definition::Flags(DatacentersOptions::command),
-        run: datacenters,
-    },
-    Command {
-        name: "nodes",
-        about: "Lists the nodes of a datacenter",
-        definition: Definition::Flags(NodesOptions::command),
-        run: nodes,
-    },
-    Command {
-        name: "services",
-        about: "Lists the services of a datacenter",
-        definition: Definition::Flags(ServicesOptions::command),
-        run: services,
-    },
-];
+pub(super) const COMMANDS: [Command; 3] = commands! {
+    "datacenters" => datacenters(DatacentersOptions): "Lists all known datacenters",
+    "nodes" => nodes(NodesOptions): "Lists the nodes of a datacenter",
+    "services" => services(ServicesOptions): "Lists the services of a datacenter",
+};
 
 pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let about = "Shows what the catalog holds.";
@@ -88,18 +74,9 @@ struct Node {
     name: String,
     address: String,
     datacenter: String,
-    #[serde(default, deserialize_with = "nullable")]
-    tagged_addresses: BTreeMap<String, String>,
-    #[serde(default, alias = "NodeMeta", deserialize_with = "nullable")]
-    meta: BTreeMap<String, String>,
-}
-
-fn nullable<'de, D, T>(deserializer: D) -> Result<T, D::Error>
-where
-    D: Deserializer<'de>,
-    T: Deserialize<'de> + Default,
-{
-    Option::deserialize(deserializer).map(Option::unwrap_or_default)
+    tagged_addresses: Option<BTreeMap<String, String>>,
+    #[serde(alias = "NodeMeta")]
+    meta: Option<BTreeMap<String, String>>,
 }
 
 fn nodes(arguments: &[String]) -> Result<(), Exit> {
@@ -107,59 +84,36 @@ fn nodes(arguments: &[String]) -> Result<(), Exit> {
     let client = options.connection.client()?;
     let mut parameters = options.read.parameters();
     parameters.extend(meta_parameters(&options.node_meta)?);
-    parameters.extend(
-        options
-            .near
-            .iter()
-            .map(|near| format!("near={}", encode(near))),
-    );
-    parameters.extend(filter_parameter(options.filter.as_ref()));
+    parameters.extend(parameter("near", options.near.as_slice()));
+    parameters.extend(parameter("filter", options.filter.as_slice()));
     let path = match &options.service {
         Some(service) => format!("/v1/catalog/service/{}", encode(service)),
         None => "/v1/catalog/nodes".to_owned(),
     };
-    let mut nodes: Vec<Node> =
+    let nodes: Vec<Node> =
         block_on(client.get(&with_query(&path, &parameters)))?.context("Error listing nodes")?;
-    // A node appears once for each of its instances.
-    let mut seen = BTreeSet::new();
-    nodes.retain(|node| seen.insert(node.name.clone()));
     if nodes.is_empty() {
         eprintln!("No nodes match the given query - try expanding your search.");
         return Ok(());
     }
-    let mut head = vec!["Node", "ID", "Address", "DC"];
+    let mut head = row!["Node", "ID", "Address", "DC"];
     if options.detailed {
-        head.extend(["TaggedAddresses", "Meta"]);
+        head.extend(row!["TaggedAddresses", "Meta"]);
     }
-    let mut rows = vec![head.into_iter().map(str::to_owned).collect::<Vec<String>>()];
-    rows.extend(nodes.iter().map(|node| node.row(options.detailed)));
+    let mut rows = vec![head];
+    // A node appears once for each of its instances.
+    for node in nodes.into_iter().unique_by(|node| node.name.clone()) {
+        let length = if options.detailed { 36 } else { 8 };
+        let id: String = node.id.chars().take(length).collect();
+        let mut row = row![node.name, id, node.address, node.datacenter];
+        if options.detailed {
+            let maps = [node.tagged_addresses, node.meta];
+            row.extend(maps.map(|map| pairs(&map.unwrap_or_default(), ", ")));
+        }
+        rows.push(row);
+    }
     print(&table(&rows));
     Ok(())
-}
-
-impl Node {
-    fn row(&self, detailed: bool) -> Vec<String> {
-        let octets = if detailed { 36 } else { 8 };
-        let mut row = vec![
-            self.name.clone(),
-            self.id.chars().take(octets).collect(),
-            self.address.clone(),
-            self.datacenter.clone(),
-        ];
-        if detailed {
-            row.push(pairs(&self.tagged_addresses));
-            row.push(pairs(&self.meta));
-        }
-        row
-    }
-}
-
-fn pairs(map: &BTreeMap<String, String>) -> String {
-    let pairs: Vec<String> = map
-        .iter()
-        .map(|(key, value)| format!("{key}={value}"))
-        .collect();
-    pairs.join(", ")
 }
 
 /// `key=value` conditions as query parameters.
@@ -171,10 +125,6 @@ fn meta_parameters(conditions: &[String]) -> anyhow::Result<Vec<String>> {
         Ok(format!("node-meta={}", encode(&format!("{key}:{value}"))))
     };
     conditions.iter().map(parameter).collect()
-}
-
-fn filter_parameter(expression: Option<&String>) -> Option<String> {
-    expression.map(|text| format!("filter={}", encode(text)))
 }
 
 /// Lists the services of a datacenter, or those of one node.
@@ -208,8 +158,8 @@ struct NodeServices {
 struct Instance {
     #[serde(rename = "Service")]
     service: String,
-    #[serde(rename = "Tags", default, deserialize_with = "nullable")]
-    tags: Vec<String>,
+    #[serde(rename = "Tags")]
+    tags: Option<Vec<String>>,
 }
 
 fn services(arguments: &[String]) -> Result<(), Exit> {
@@ -217,7 +167,7 @@ fn services(arguments: &[String]) -> Result<(), Exit> {
     let client = options.connection.client()?;
     let mut parameters = options.read.parameters();
     parameters.extend(meta_parameters(&options.node_meta)?);
-    parameters.extend(filter_parameter(options.filter.as_ref()));
+    parameters.extend(parameter("filter", options.filter.as_slice()));
     let services: BTreeMap<String, BTreeSet<String>> = match &options.node {
         Some(node) => {
             let path = with_query(&format!("/v1/catalog/node/{}", encode(node)), &parameters);
@@ -238,7 +188,7 @@ fn services(arguments: &[String]) -> Result<(), Exit> {
     }
     let rows: Vec<[String; 2]> = services
         .into_iter()
-        .map(|(name, tags)| [name, tags.into_iter().collect::<Vec<_>>().join(",")])
+        .map(|(name, tags)| [name, tags.into_iter().join(",")])
         .collect();
     print(&table(&rows));
     Ok(())
@@ -246,12 +196,9 @@ fn services(arguments: &[String]) -> Result<(), Exit> {
 
 fn by_name(found: Option<NodeServices>) -> BTreeMap<String, BTreeSet<String>> {
     let mut services = BTreeMap::<String, BTreeSet<String>>::new();
-    for instance in found
-        .into_iter()
-        .flat_map(|node| node.services.into_values())
-    {
+    for (_, instance) in found.into_iter().flat_map(|node| node.services) {
         let tags = services.entry(instance.service).or_default();
-        tags.extend(instance.tags);
+        tags.extend(instance.tags.into_iter().flatten());
     }
     services
 }

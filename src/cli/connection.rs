@@ -156,12 +156,16 @@ impl Connection {
 impl ServerRead {
     /// What these flags add to a query string.
     pub(super) fn parameters(&self) -> Vec<String> {
-        let datacenter = self.datacenter.iter();
-        datacenter
-            .map(|name| format!("dc={}", encode(name)))
-            .chain(self.stale.then(|| "stale=".to_owned()))
-            .collect()
+        let mut parameters = parameter("dc", self.datacenter.as_slice());
+        parameters.extend(self.stale.then(|| "stale=".to_owned()));
+        parameters
     }
+}
+
+/// `name=value` for a query string, once for each of `values`.
+pub(super) fn parameter(name: &str, values: &[String]) -> Vec<String> {
+    let pair = |value: &String| format!("{name}={}", encode(value));
+    values.iter().map(pair).collect()
 }
 
 /// `path` with a query string, if there are parameters.

@@ -37,11 +37,7 @@ pub(super) struct Options {
 
 pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let options: Options = flags::parse("demo", arguments)?;
-    tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()?
-        .block_on(demonstrate(options.stay))?;
-    Ok(())
+    Ok(tokio::runtime::Runtime::new()?.block_on(demonstrate(options.stay))?)
 }
 
 async fn demonstrate(stay: bool) -> Result<()> {

@@ -1,15 +1,14 @@
 //! `herald explain`: why a DNS question gets the answer that it gets.
 
-use std::fmt::Write as _;
-
 use anyhow::{Context, Result, bail};
-use serde::Deserialize;
+use itertools::Itertools;
 use serde_json::Value;
 
 use super::connection::Connection;
-use super::table::table;
+use super::table::{row, table};
 use super::text::{escape, escape_but_tabs};
 use super::{Exit, block_on, flags, print};
+use crate::client::explanation::{ClientAnswer, Explanation, Instances, Records};
 use crate::client::http::encode;
 
 /// Says why a DNS question gets the answer that it gets: which rule the name falls under, why each
@@ -26,88 +25,18 @@ pub(super) struct Options {
     question: Vec<String>,
 }
 
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Explanation {
-    name: String,
-    #[serde(rename = "Type")]
-    record_type: String,
-    rule: String,
-    meaning: String,
-    index: u64,
-    #[serde(rename = "TTL")]
-    ttl: Option<Ttl>,
-    instances: Option<Instances>,
-    answers: Vec<Answer>,
-    records: Records,
-    notes: Vec<String>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Ttl {
-    seconds: u32,
-    source: String,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Instances {
-    registered: usize,
-    included: usize,
-    list: Vec<Instance>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Instance {
-    node: String,
-    #[serde(rename = "ID")]
-    id: String,
-    address: String,
-    port: u16,
-    included: bool,
-    reason: String,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Answer {
-    client: String,
-    status: String,
-    records: usize,
-    octets: usize,
-    truncated: bool,
-    extended_errors: Vec<String>,
-    limit: Option<String>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Records {
-    answer: Vec<String>,
-    authority: Vec<String>,
-    additional: Vec<String>,
-}
-
 pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let options: Options = flags::parse("explain", arguments)?;
     let path = path(&options.question)?;
     let client = options.connection.client()?;
     let error = "Error explaining";
     match options.format.as_str() {
-        "text" => {
-            let explanation: Explanation = block_on(client.get(&path))?.context(error)?;
-            print(&text(&explanation));
-        }
+        "text" => show(&block_on(client.get(&path))?.context(error)?),
         "json" => {
             let explanation: Value = block_on(client.get(&path))?.context(error)?;
             print(&format!("{explanation:#}\n"));
         }
-        other => {
-            let error = anyhow::anyhow!("-format {other:?} is none of text, json");
-            return Err(error.into());
-        }
+        other => return Err(anyhow::anyhow!("-format {other:?} is none of text, json").into()),
     }
     Ok(())
 }
@@ -128,99 +57,66 @@ fn path(question: &[String]) -> Result<String> {
     }
 }
 
-fn text(explanation: &Explanation) -> String {
+fn show(explanation: &Explanation) {
+    let question = format!("{} {}", explanation.name, explanation.record_type);
     let mut rows = vec![
-        row([
-            "Question:",
-            &format!("{} {}", explanation.name, explanation.record_type),
-        ]),
-        row(["Rule:", &explanation.rule]),
-        row(["Meaning:", &explanation.meaning]),
+        row!["Question:", question],
+        row!["Rule:", explanation.rule],
+        row!["Meaning:", explanation.meaning],
     ];
     if let Some(ttl) = &explanation.ttl {
-        rows.push(row([
-            "TTL:",
-            &format!("{} s ({})", ttl.seconds, ttl.source),
-        ]));
+        rows.push(row!["TTL:", format!("{} s ({})", ttl.seconds, ttl.source)]);
     }
-    rows.push(row(["State:", &format!("index {}", explanation.index)]));
-    rows.extend(explanation.notes.iter().map(|note| row(["Note:", note])));
-    let mut text = table(&rows);
+    rows.push(row!["State:", format!("index {}", explanation.index)]);
+    rows.extend(explanation.notes.iter().map(|note| row!["Note:", note]));
+    print(&table(&rows));
     if let Some(instances) = &explanation.instances {
-        text += &instances.text();
+        show_instances(instances);
     }
-    text += &answers(&explanation.answers);
-    text + &explanation.records.text()
+    show_answers(&explanation.answers);
+    show_records(&explanation.records);
 }
 
-fn row<const N: usize>(cells: [&str; N]) -> Vec<String> {
-    cells.map(str::to_owned).to_vec()
-}
-
-impl Instances {
-    fn text(&self) -> String {
-        let (registered, included) = (self.registered, self.included);
-        let mut text = format!("\nInstances: {registered} registered, {included} in the answer\n");
-        if self.list.len() < registered {
-            writeln!(text, "Only the first {} are listed.", self.list.len())
-                .expect("writing to a string does not fail");
-        }
-        let mut rows = vec![row(["In", "Node", "ID", "Address", "Port", "Why"])];
-        rows.extend(self.list.iter().map(|instance| {
-            row([
-                if instance.included { "yes" } else { "no" },
-                &instance.node,
-                &instance.id,
-                &instance.address,
-                &instance.port.to_string(),
-                &instance.reason,
-            ])
-        }));
-        text + &table(&rows)
+fn show_instances(instances: &Instances) {
+    let (registered, included) = (instances.registered, instances.included);
+    print(&format!(
+        "\nInstances: {registered} registered, {included} in the answer\n"
+    ));
+    let listed = instances.shown.len();
+    if listed < registered {
+        print(&format!("Only the first {listed} are listed.\n"));
     }
-}
-
-fn answers(answers: &[Answer]) -> String {
-    let mut rows = vec![row([
-        "Client", "Status", "Records", "Octets", "TC", "Left out",
-    ])];
-    rows.extend(answers.iter().map(|answer| {
-        row([
-            &answer.client,
-            &answer.status,
-            &answer.records.to_string(),
-            &answer.octets.to_string(),
-            if answer.truncated { "yes" } else { "no" },
-            answer.limit.as_deref().unwrap_or("nothing"),
-        ])
+    let mut rows = vec![row!["In", "Node", "ID", "Address", "Port", "Why"]];
+    rows.extend(instances.shown.iter().map(|it| {
+        let included = if it.included { "yes" } else { "no" };
+        row![included, it.node, it.id, it.address, it.port, it.reason]
     }));
-    let mut errors: Vec<&String> = answers
-        .iter()
-        .flat_map(|answer| &answer.extended_errors)
-        .collect();
-    errors.dedup();
-    let errors = errors
-        .into_iter()
-        .map(|error| format!("Extended error {}\n", escape(error)));
-    format!("\n{}{}", table(&rows), errors.collect::<String>())
+    print(&table(&rows));
 }
 
-impl Records {
-    /// The sections of the answer in the middle row.
-    fn text(&self) -> String {
-        let sections = [
-            ("Answer", &self.answer),
-            ("Authority", &self.authority),
-            ("Additional", &self.additional),
-        ];
-        let filled = sections.iter().filter(|(_, records)| !records.is_empty());
-        filled.fold(String::new(), |text, (name, records)| {
-            let records: Vec<_> = records
-                .iter()
-                .map(|record| escape_but_tabs(record))
-                .collect();
-            let records = records.join("\n");
-            format!("{text}\n{name} (UDP with EDNS 1232):\n{records}\n")
-        })
+fn show_answers(answers: &[ClientAnswer]) {
+    let head = row!["Client", "Status", "Records", "Octets", "TC", "Left out"];
+    let mut rows = vec![head];
+    rows.extend(answers.iter().map(|it| {
+        let tc = if it.truncated { "yes" } else { "no" };
+        let limit = it.limit.as_deref().unwrap_or("nothing");
+        row![it.client, it.status, it.records, it.octets, tc, limit]
+    }));
+    print(&format!("\n{}", table(&rows)));
+    for error in answers.iter().flat_map(|answer| &answer.errors).dedup() {
+        print(&format!("Extended error {}\n", escape(error)));
+    }
+}
+
+/// Prints the sections of the answer in the middle row.
+fn show_records(records: &Records) {
+    let sections = [
+        ("Answer", &records.answer),
+        ("Authority", &records.authority),
+        ("Additional", &records.additional),
+    ];
+    for (name, records) in sections.iter().filter(|(_, records)| !records.is_empty()) {
+        let records = records.iter().map(|it| escape_but_tabs(it)).join("\n");
+        print(&format!("\n{name} (UDP with EDNS 1232):\n{records}\n"));
     }
 }

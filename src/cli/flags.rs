@@ -7,6 +7,7 @@ use std::fmt::Write as _;
 use clap::builder::StyledStr;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgMatches, Command, CommandFactory};
+use itertools::Itertools;
 
 use super::Exit;
 use crate::config::nearest;
@@ -158,11 +159,8 @@ fn complaint(error: &clap::Error) -> String {
     };
     match error.kind() {
         ErrorKind::ValueValidation | ErrorKind::InvalidValue => {
-            let (flag, value) = (
-                text(ContextKind::InvalidArg),
-                text(ContextKind::InvalidValue),
-            );
-            let what = shown(&flag);
+            let value = text(ContextKind::InvalidValue);
+            let what = shown(&text(ContextKind::InvalidArg));
             let reason = std::error::Error::source(error)
                 .map(|source| format!(": {source}"))
                 .or_else(|| expected(error))
@@ -176,13 +174,11 @@ fn complaint(error: &clap::Error) -> String {
         ErrorKind::ArgumentConflict => {
             let given = text(ContextKind::InvalidArg);
             let others = match error.get(ContextKind::PriorArg) {
-                Some(ContextValue::String(other)) => vec![shown(other)],
-                Some(ContextValue::Strings(others)) => others.iter().map(|it| shown(it)).collect(),
-                _ => Vec::new(),
-            };
-            let others = match others.as_slice() {
-                [] => "other flags".to_owned(),
-                others => others.join(", "),
+                Some(ContextValue::String(other)) => shown(other),
+                Some(ContextValue::Strings(others)) if !others.is_empty() => {
+                    others.iter().map(|it| shown(it)).join(", ")
+                }
+                _ => "other flags".to_owned(),
             };
             format!("{} cannot be used with {others}", shown(&given))
         }

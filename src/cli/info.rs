@@ -1,7 +1,6 @@
 //! `herald info`: figures of an agent.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 
 use anyhow::Context;
 use serde::Deserialize;
@@ -27,14 +26,11 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let options: Options = flags::parse("info", arguments)?;
     let client = options.connection.client()?;
     let own: Own = block_on(client.get("/v1/agent/self"))?.context("Error querying agent")?;
-    let mut text = String::new();
     for (group, figures) in own.stats {
-        writeln!(text, "{}:", escape(&group)).expect("writing to a string does not fail");
+        print(&format!("{}:\n", escape(&group)));
         for (key, value) in figures {
-            let (key, value) = (escape(&key), escape(&value));
-            writeln!(text, "\t{key} = {value}").expect("writing to a string does not fail");
+            print(&format!("\t{} = {}\n", escape(&key), escape(&value)));
         }
     }
-    print(&text);
     Ok(())
 }

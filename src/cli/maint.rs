@@ -1,7 +1,6 @@
 //! `herald maint`: takes a node or a service out of service and back.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 
 use anyhow::{Context, Result, bail};
 use serde::Deserialize;
@@ -11,9 +10,8 @@ use super::connection::Connection;
 use super::text::escape;
 use super::{Exit, block_on, flags, print};
 use crate::client::http::{HttpClient, encode};
+use crate::types::NODE_MAINTENANCE;
 
-/// Check that stands for maintenance of the whole node.
-const NODE_CHECK: &str = "_node_maintenance";
 /// Start of the id of the check that stands for maintenance of one service.
 const SERVICE_CHECK: &str = "_service_maintenance:";
 
@@ -87,11 +85,7 @@ impl Options {
         } else {
             ("disabling", "disabled")
         };
-        let whose = if self.service.is_some() {
-            "service"
-        } else {
-            "node"
-        };
+        let whose = self.service.as_ref().map_or("node", |_| "service");
         block_on(client.put(&path, &Value::Null))?
             .with_context(|| format!("Error {verb} {whose} maintenance"))?;
         print(&match &self.service {
@@ -105,22 +99,16 @@ impl Options {
 fn show(client: &HttpClient) -> Result<()> {
     let checks: BTreeMap<String, Check> =
         block_on(client.get("/v1/agent/checks"))?.context("Error getting checks")?;
-    let mut text = String::new();
     for check in checks.values() {
-        let (node, notes) = (escape(&check.node), escape(&check.notes));
-        let service_id = escape(&check.service_id);
-        if check.id == NODE_CHECK {
-            write!(text, "Node:\n  Name:   {node}\n  Reason: {notes}\n\n")
-        } else if check.id.starts_with(SERVICE_CHECK) {
-            write!(
-                text,
-                "Service:\n  ID:     {service_id}\n  Reason: {notes}\n\n"
-            )
-        } else {
-            Ok(())
-        }
-        .expect("writing to a string does not fail");
+        let subject = match check.id.as_str() {
+            NODE_MAINTENANCE => format!("Node:\n  Name:   {}", escape(&check.node)),
+            id if id.starts_with(SERVICE_CHECK) => {
+                format!("Service:\n  ID:     {}", escape(&check.service_id))
+            }
+            _ => continue,
+        };
+        let reason = escape(&check.notes);
+        print(&format!("{subject}\n  Reason: {reason}\n\n"));
     }
-    print(&text);
     Ok(())
 }

@@ -6,8 +6,10 @@ use anyhow::{Context, Result};
 use serde::Deserialize;
 
 use super::connection::Connection;
-use super::table::table;
+use super::table::{row, table};
+use super::text::pairs;
 use super::{Exit, block_on, flags, print};
+use crate::client::address::Target;
 use crate::client::http::encode;
 
 /// Lists the members of the cluster as an agent sees them.
@@ -60,21 +62,16 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     if members.is_empty() {
         return Err(Exit::Code(2));
     }
-    let rows = if options.detailed {
-        rows("Node Address Status Tags", &members, Member::detailed)
+    let mut rows = vec![row!["Node", "Address", "Status"]];
+    if options.detailed {
+        rows[0].push("Tags".to_owned());
+        rows.extend(members.iter().map(Member::detailed));
     } else {
-        let head = "Node Address Status Type Build Protocol DC Segment";
-        rows(head, &members, Member::plain)
-    };
+        rows[0].extend(row!["Type", "Build", "Protocol", "DC", "Segment"]);
+        rows.extend(members.iter().map(Member::plain));
+    }
     print(&table(&rows));
     Ok(())
-}
-
-fn rows(head: &str, members: &[Member], row: fn(&Member) -> Vec<String>) -> Vec<Vec<String>> {
-    let head = head.split(' ').map(str::to_owned).collect();
-    std::iter::once(head)
-        .chain(members.iter().map(row))
-        .collect()
 }
 
 impl Member {
@@ -88,12 +85,8 @@ impl Member {
         }
     }
 
-    fn address(&self) -> String {
-        if self.addr.contains(':') {
-            format!("[{}]:{}", self.addr, self.port)
-        } else {
-            format!("{}:{}", self.addr, self.port)
-        }
+    fn address(&self) -> Target {
+        Target::new(&self.addr, self.port)
     }
 
     pub(super) fn tag(&self, name: &str) -> &str {
@@ -101,13 +94,10 @@ impl Member {
     }
 
     /// What the member runs: its own name and version, else the release it follows.
-    fn build(&self) -> String {
+    fn build(&self) -> &str {
         match self.tag("impl") {
-            "" => {
-                let build = self.tag("build");
-                build.split(':').next().unwrap_or_default().to_owned()
-            }
-            implementation => implementation.to_owned(),
+            "" => self.tag("build").split(':').next().unwrap_or_default(),
+            implementation => implementation,
         }
     }
 
@@ -134,32 +124,17 @@ impl Member {
             "node" => "client",
             _ => "unknown",
         };
-        let mut cells = vec![
-            self.name.clone(),
-            self.address(),
-            self.status().to_owned(),
-            kind.to_owned(),
-        ];
-        // Tags of other programs mean what those want.
+        let mut cells = row![self.name, self.address(), self.status(), kind];
+        // Other programs give their tags other meanings.
         if kind != "unknown" {
-            cells.extend([
-                self.build(),
-                self.protocol_cur.to_string(),
-                self.tag("dc").to_owned(),
-                self.tag("segment").to_owned(),
-            ]);
+            let (datacenter, segment) = (self.tag("dc"), self.tag("segment"));
+            cells.extend(row![self.build(), self.protocol_cur, datacenter, segment]);
         }
         cells
     }
 
     fn detailed(&self) -> Vec<String> {
-        let tags = self.tags.iter();
-        let tags: Vec<String> = tags.map(|(key, value)| format!("{key}={value}")).collect();
-        vec![
-            self.name.clone(),
-            self.address(),
-            self.status().to_owned(),
-            tags.join(","),
-        ]
+        let tags = pairs(&self.tags, ",");
+        row![self.name, self.address(), self.status(), tags]
     }
 }

@@ -53,12 +53,6 @@ pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 enum Exit {
     /// Help was asked for.
     Help(String),
-    /// The arguments were not understood.
-    Usage { message: String, usage: String },
-    /// No command was given.
-    NoCommand,
-    /// No such command; the text says so.
-    UnknownCommand(String),
     /// It has said what there is to say.
     Code(u8),
     /// It failed.
@@ -86,173 +80,60 @@ enum Definition {
     Below(&'static [Command]),
 }
 
-const COMMANDS: [Command; 23] = [
-    Command {
-        name: "agent",
-        about: "Runs an agent: HTTP, DNS, checks",
-        definition: Definition::Flags(agent::Options::command),
-        run: agent::run,
-    },
-    Command {
-        name: "catalog",
-        about: "Shows datacenters, nodes and services",
-        definition: Definition::Below(&catalog::COMMANDS),
-        run: catalog::run,
-    },
-    Command {
-        name: "completion",
-        about: "Prints completions for a shell",
-        definition: Definition::Flags(completion::Options::command),
-        run: completion::run,
-    },
-    Command {
-        name: "demo",
-        about: "Starts an agent, registers services and asks its DNS",
-        definition: Definition::Flags(demo::Options::command),
-        run: demo::run,
-    },
-    Command {
-        name: "event",
-        about: "Sends an event to the agents of a datacenter",
-        definition: Definition::Flags(event::Options::command),
-        run: event::run,
-    },
-    Command {
-        name: "explain",
-        about: "Says why a DNS question gets its answer",
-        definition: Definition::Flags(explain::Options::command),
-        run: explain::run,
-    },
-    Command {
-        name: "force-leave",
-        about: "Declares that a failed member has left",
-        definition: Definition::Flags(force_leave::Options::command),
-        run: force_leave::run,
-    },
-    Command {
-        name: "info",
-        about: "Shows figures of an agent",
-        definition: Definition::Flags(info::Options::command),
-        run: info::run,
-    },
-    Command {
-        name: "join",
-        about: "Makes an agent join the cluster of others",
-        definition: Definition::Flags(join::Options::command),
-        run: join::run,
-    },
-    Command {
-        name: "keygen",
-        about: "Prints a new key for the encryption of gossip",
-        definition: Definition::Flags(keygen::Options::command),
-        run: keygen::run,
-    },
-    Command {
-        name: "keyring",
-        about: "Lists and changes the keys that encrypt gossip",
-        definition: Definition::Flags(keyring::Options::command),
-        run: keyring::run,
-    },
-    Command {
-        name: "leave",
-        about: "Makes an agent leave its cluster and stop",
-        definition: Definition::Flags(leave::Options::command),
-        run: leave::run,
-    },
-    Command {
-        name: "maint",
-        about: "Takes a node or a service out of service and back",
-        definition: Definition::Flags(maint::Options::command),
-        run: maint::run,
-    },
-    Command {
-        name: "man",
-        about: "Writes manual pages",
-        definition: Definition::Flags(man::Options::command),
-        run: man::run,
-    },
-    Command {
-        name: "members",
-        about: "Lists the members of the cluster",
-        definition: Definition::Flags(members::Options::command),
-        run: members::run,
-    },
-    Command {
-        name: "monitor",
-        about: "Shows the log of an agent as it is written",
-        definition: Definition::Flags(monitor::Options::command),
-        run: monitor::run,
-    },
-    Command {
-        name: "operator",
-        about: "Shows and removes the servers of the cluster",
-        definition: Definition::Below(&operator::COMMANDS),
-        run: operator::run,
-    },
-    Command {
-        name: "reload",
-        about: "Makes an agent read its configuration again",
-        definition: Definition::Flags(reload::Options::command),
-        run: reload::run,
-    },
-    Command {
-        name: "rtt",
-        about: "Estimates the round-trip time between two nodes",
-        definition: Definition::Flags(rtt::Options::command),
-        run: rtt::run,
-    },
-    Command {
-        name: "services",
-        about: "Registers and deregisters services at an agent",
-        definition: Definition::Below(&services::COMMANDS),
-        run: services::run,
-    },
-    Command {
-        name: "validate",
-        about: "Checks configuration files",
-        definition: Definition::Flags(validate::Options::command),
-        run: validate::run,
-    },
-    Command {
-        name: "version",
-        about: "Prints the version",
-        definition: Definition::Flags(version::Options::command),
-        run: version::run,
-    },
-    Command {
-        name: "watch",
-        about: "Shows a view of the catalog, or runs a program at each change",
-        definition: Definition::Flags(watch::Options::command),
-        run: watch::run,
-    },
-];
+/// A table of [`Command`]s, each `"name" => run(Options): "about"` or, where a further command
+/// follows, `"name" => run[COMMANDS]: "about"`.
+macro_rules! commands {
+    ($($name:literal => $($run:ident)::+ $(($options:ty))? $([$below:path])?: $about:literal,)*) => {
+        [$(Command {
+            name: $name,
+            about: $about,
+            definition: $(Definition::Flags(<$options>::command))? $(Definition::Below(&$below))?,
+            run: $($run)::+,
+        }),*]
+    };
+}
+use commands;
+
+const COMMANDS: [Command; 23] = commands! {
+    "agent" => agent::run(agent::Options): "Runs an agent: HTTP, DNS, checks",
+    "catalog" => catalog::run[catalog::COMMANDS]: "Shows datacenters, nodes and services",
+    "completion" => completion::run(completion::Options): "Prints completions for a shell",
+    "demo" => demo::run(demo::Options): "Starts an agent, registers services and asks its DNS",
+    "event" => event::run(event::Options): "Sends an event to the agents of a datacenter",
+    "explain" => explain::run(explain::Options): "Says why a DNS question gets its answer",
+    "force-leave" => force_leave::run(force_leave::Options):
+        "Declares that a failed member has left",
+    "info" => info::run(info::Options): "Shows figures of an agent",
+    "join" => join::run(join::Options): "Makes an agent join the cluster of others",
+    "keygen" => keygen::run(keygen::Options): "Prints a new key for the encryption of gossip",
+    "keyring" => keyring::run(keyring::Options): "Lists and changes the keys that encrypt gossip",
+    "leave" => leave::run(leave::Options): "Makes an agent leave its cluster and stop",
+    "maint" => maint::run(maint::Options): "Takes a node or a service out of service and back",
+    "man" => man::run(man::Options): "Writes manual pages",
+    "members" => members::run(members::Options): "Lists the members of the cluster",
+    "monitor" => monitor::run(monitor::Options): "Shows the log of an agent as it is written",
+    "operator" => operator::run[operator::COMMANDS]: "Shows and removes the servers of the cluster",
+    "reload" => reload::run(reload::Options): "Makes an agent read its configuration again",
+    "rtt" => rtt::run(rtt::Options): "Estimates the round-trip time between two nodes",
+    "services" => services::run[services::COMMANDS]:
+        "Registers and deregisters services at an agent",
+    "validate" => validate::run(validate::Options): "Checks configuration files",
+    "version" => version::run(version::Options): "Prints the version",
+    "watch" => watch::run(watch::Options):
+        "Shows a view of the catalog, or runs a program at each change",
+};
 
 /// Runs the command that `arguments` (without the program's name) spell and returns the exit code.
 pub fn run(arguments: &[String]) -> u8 {
-    let exit = match dispatch(arguments) {
-        Ok(()) => return 0,
-        Err(exit) => exit,
-    };
-    match exit {
-        Exit::Help(text) => {
+    match dispatch(arguments) {
+        Ok(()) => 0,
+        Err(Exit::Help(text)) => {
             print(&text);
             0
         }
-        Exit::Usage { message, usage } => {
-            eprintln!("{message}\n{usage}");
-            1
-        }
-        Exit::NoCommand => {
-            eprint!("{}", overview());
-            127
-        }
-        Exit::UnknownCommand(text) => {
-            eprintln!("{text}");
-            127
-        }
-        Exit::Code(code) => code,
-        Exit::Error(error) => {
-            // Agents have their say in it.
+        Err(Exit::Code(code)) => code,
+        Err(Exit::Error(error)) => {
+            // The text may quote an agent.
             eprintln!("{}", text::escape_lines(&explain(&error)));
             1
         }
@@ -277,28 +158,29 @@ fn explain(error: &anyhow::Error) -> String {
 
 fn dispatch(arguments: &[String]) -> Result<(), Exit> {
     let Some((first, rest)) = arguments.split_first() else {
-        return Err(Exit::NoCommand);
+        eprint!("{}", overview());
+        return Err(Exit::Code(127));
     };
     if let Some(flag) = first.strip_prefix('-') {
         return match flag.trim_start_matches('-') {
             "v" | "version" => version::run(&[]),
             "h" | "help" => Err(Exit::Help(overview())),
-            _ => Err(Exit::Usage {
-                message: "Invalid flags before the subcommand. If these flags are for\nthe \
-                          subcommand, please put them after the subcommand.\n"
-                    .to_owned(),
-                usage: overview(),
-            }),
+            _ => {
+                eprintln!("Invalid flags before the subcommand. If these flags are for");
+                eprintln!("the subcommand, please put them after the subcommand.\n");
+                eprintln!("{}", overview());
+                Err(Exit::Code(1))
+            }
         };
     }
     if let Some(refusal) = absent::refusal(first) {
         return Err(refusal);
     }
-    let known = COMMANDS.iter().find(|command| command.name == first);
-    match known {
-        Some(command) => (command.run)(rest),
-        None => Err(Exit::UnknownCommand(unknown("herald", &COMMANDS, first))),
-    }
+    let Some(command) = COMMANDS.iter().find(|command| command.name == first) else {
+        eprintln!("{}", unknown("herald", &COMMANDS, first));
+        return Err(Exit::Code(127));
+    };
+    (command.run)(rest)
 }
 
 /// Complains about a word that is no command of `program`, in one line, as about a flag.
@@ -344,8 +226,7 @@ fn overview() -> String {
 
 fn list(commands: &[Command]) -> String {
     let line = |command: &Command| format!("    {:14} {}\n", command.name, command.about);
-    let lines: Vec<String> = commands.iter().map(line).collect();
-    lines.concat()
+    commands.iter().map(line).collect()
 }
 
 /// Prints `text` as it is; a reader that went away is no error (`herald members | head -1`).

@@ -96,15 +96,8 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
 fn own_name(client: &HttpClient, wan: bool) -> Result<String> {
     let itself: Itself =
         block_on(client.get("/v1/agent/self"))?.context("Unable to look up agent info")?;
-    let Config {
-        node_name,
-        datacenter,
-    } = itself.config;
-    Ok(if wan {
-        format!("{node_name}.{datacenter}")
-    } else {
-        node_name
-    })
+    let (node, dc) = (itself.config.node_name, itself.config.datacenter);
+    Ok(if wan { format!("{node}.{dc}") } else { node })
 }
 
 /// The coordinates of servers under their names in the WAN pool.

@@ -5,6 +5,12 @@ use std::fmt::Write as _;
 
 use super::text::escape;
 
+/// A row of cells that can be displayed.
+macro_rules! row {
+    ($($cell:expr),* $(,)?) => { vec![$($cell.to_string()),*] };
+}
+pub(super) use row;
+
 /// Lays out rows; each line ends with a line feed. What cells hold is escaped, so that a row is a
 /// line and a cell stays in its column.
 pub(super) fn table<R: AsRef<[String]>>(rows: &[R]) -> String {

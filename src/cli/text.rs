@@ -2,6 +2,9 @@
 //! the cursor, set a title or ring. They are shown in the spelling of Rust and never carried out.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use itertools::Itertools;
 
 use crate::log::is_effective;
 
@@ -19,6 +22,12 @@ pub(super) fn escape_but_tabs(text: &str) -> Cow<'_, str> {
 /// The same for a text of several lines, whose line feeds and tabs stay.
 pub(super) fn escape_lines(text: &str) -> Cow<'_, str> {
     escape_but(text, &['\n', '\t'])
+}
+
+/// The entries of `map` as `key=value`, with `separator` between them.
+pub(super) fn pairs(map: &BTreeMap<String, String>, separator: &str) -> String {
+    let mut pairs = map.iter().map(|(key, value)| format!("{key}={value}"));
+    pairs.join(separator)
 }
 
 fn escape_but<'a>(text: &'a str, kept: &[char]) -> Cow<'a, str> {

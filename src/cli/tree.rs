@@ -8,28 +8,24 @@ use super::{COMMANDS, Command, Definition, VERSION};
 
 /// `herald` with all its commands.
 pub(super) fn tree() -> clap::Command {
-    clap::Command::new("herald")
-        .about("DNS-first service discovery")
+    branch("herald", "DNS-first service discovery", &COMMANDS)
         .version(VERSION)
         .disable_version_flag(true)
+}
+
+/// A command that a further one must follow.
+fn branch(name: &'static str, about: &'static str, commands: &[Command]) -> clap::Command {
+    let below = commands.iter().map(|command| match command.definition {
+        Definition::Flags(definition) => leaf(command.name, command.about, &definition()),
+        Definition::Below(commands) => branch(command.name, command.about, commands),
+    });
+    clap::Command::new(name)
+        .about(about)
         .disable_help_flag(true)
         .disable_help_subcommand(true)
         .subcommand_required(true)
         .arg(help())
-        .subcommands(COMMANDS.iter().map(command))
-}
-
-fn command(command: &Command) -> clap::Command {
-    match command.definition {
-        Definition::Flags(definition) => leaf(command.name, command.about, &definition()),
-        Definition::Below(commands) => clap::Command::new(command.name)
-            .about(command.about)
-            .disable_help_flag(true)
-            .disable_help_subcommand(true)
-            .subcommand_required(true)
-            .arg(help())
-            .subcommands(commands.iter().map(self::command)),
-    }
+        .subcommands(below)
 }
 
 /// A command with its flags as people type them: in order, and booleans alone.

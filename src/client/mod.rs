@@ -7,6 +7,7 @@ pub(crate) mod address;
 pub mod dig;
 pub mod dns;
 pub(crate) mod exchange;
+pub mod explanation;
 pub mod http;
 
 /// How a DNS question travels.

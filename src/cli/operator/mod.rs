@@ -7,39 +7,21 @@ use clap::CommandFactory as _;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::connection::{Connection, with_query};
+use super::connection::Connection;
 use super::members::Member;
-use super::table::table;
-use super::{Command, Definition, Exit, block_on, dispatch_below, flags, print};
+use super::table::{row, table};
+use super::{Command, Definition, Exit, block_on, commands, dispatch_below, flags, print};
 use crate::client::http::{Method, encode};
 
-pub(super) const COMMANDS: [Command; 1] = [Command {
-    name: "raft",
-    about: "Shows, removes and recovers the servers of the cluster",
-    definition: Definition::Below(&RAFT),
-    run: raft,
-}];
+pub(super) const COMMANDS: [Command; 1] = commands! {
+    "raft" => raft[RAFT]: "Shows, removes and recovers the servers of the cluster",
+};
 
-const RAFT: [Command; 3] = [
-    Command {
-        name: "list-peers",
-        about: "Lists the servers",
-        definition: Definition::Flags(ListOptions::command),
-        run: list_peers,
-    },
-    Command {
-        name: "remove-peer",
-        about: "Removes a server that does not come back",
-        definition: Definition::Flags(RemoveOptions::command),
-        run: remove_peer,
-    },
-    Command {
-        name: "recover",
-        about: "Makes a cluster go on that has lost its majority",
-        definition: Definition::Flags(recover::Options::command),
-        run: recover::run,
-    },
-];
+const RAFT: [Command; 3] = commands! {
+    "list-peers" => list_peers(ListOptions): "Lists the servers",
+    "remove-peer" => remove_peer(RemoveOptions): "Removes a server that does not come back",
+    "recover" => recover::run(recover::Options): "Makes a cluster go on that has lost its majority",
+};
 
 pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let about = "What only operators need.";
@@ -120,37 +102,26 @@ fn state(server: &Server, members: &[Member]) -> &'static str {
 }
 
 fn rows(configuration: Configuration, members: &[Member]) -> Vec<Vec<String>> {
-    let head = ["Node", "ID", "Address", "State", "Voter", "RaftProtocol"];
-    let mut rows = vec![head.map(str::to_owned).to_vec()];
-    rows.extend(configuration.servers.into_iter().map(|server| {
-        let state = state(&server, members);
-        vec![
-            server.node,
-            server.id,
-            server.address,
-            state.to_owned(),
-            server.voter.to_string(),
-            server.protocol_version,
-        ]
-    }));
-    rows
+    let head = row!["Node", "ID", "Address", "State", "Voter", "RaftProtocol"];
+    let rows = configuration.servers.into_iter().map(|it| {
+        let (state, protocol) = (state(&it, members), &it.protocol_version);
+        row![it.node, it.id, it.address, state, it.voter, protocol]
+    });
+    std::iter::once(head).chain(rows).collect()
 }
 
 fn remove_peer(arguments: &[String]) -> Result<(), Exit> {
     let options: RemoveOptions = flags::parse("operator raft remove-peer", arguments)?;
-    let (parameter, done) = match (&options.id, &options.address) {
-        (Some(id), None) => (format!("id={}", encode(id)), format!("id {id:?}")),
-        (None, Some(address)) => (
-            format!("address={}", encode(address)),
-            format!("address {address:?}"),
-        ),
+    let (key, value) = match (&options.id, &options.address) {
+        (Some(id), None) => ("id", id),
+        (None, Some(address)) => ("address", address),
         _ => return Err(anyhow!("remove-peer needs -id or -address, and not both").into()),
     };
     let client = options.connection.client()?;
-    let path = with_query("/v1/operator/raft/peer", &[parameter]);
+    let path = format!("/v1/operator/raft/peer?{key}={}", encode(value));
     block_on(client.write(Method::DELETE, &path, &Value::Null))?
         .context("Error removing the server")?;
-    print(&format!("Removed the server with {done}\n"));
+    print(&format!("Removed the server with {key} {value:?}\n"));
     Ok(())
 }
 

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, anyhow};
 
-use super::super::table::table;
+use super::super::table::{row, table};
 use super::super::{Exit, block_on, flags, print};
 use crate::agent::{RecoverError, StoppedServer};
 use crate::config::raft_directory;
@@ -57,13 +57,10 @@ async fn recover(data_dir: PathBuf, keep: Option<NodeId>) -> Result<String, Exit
 fn describe(server: &StoppedServer, data_dir: &std::path::Path) -> String {
     let (term, index) = server.last();
     let (id, servers) = (server.id(), server.servers());
-    let head = ["Node", "ID", "Address", "Voter"].map(str::to_owned);
-    let rows = servers.iter().map(|server| {
-        let (id, peer) = (server.id.to_string(), &server.peer);
-        let (address, voter) = (peer.address.to_string(), server.voter.to_string());
-        vec![peer.name.clone(), id, address, voter]
-    });
-    let rows: Vec<_> = [head.to_vec()].into_iter().chain(rows).collect();
+    let mut rows = vec![row!["Node", "ID", "Address", "Voter"]];
+    for it in servers {
+        rows.push(row![it.peer.name, it.id, it.peer.address, it.voter]);
+    }
     let voters = servers.iter().filter(|server| server.voter).count();
     format!(
         "This is server {id}. Its log ends in term {term} at position {index}.\n\n{}\n\

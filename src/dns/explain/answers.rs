@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use hickory_proto::op::Message;
+use itertools::izip;
 
 use crate::client::dig;
 use crate::clock;
@@ -18,7 +19,7 @@ use super::super::question::CLASS_IN;
 use super::super::settings::Settings;
 use super::super::slow::Help;
 use super::super::static_zones::Answer;
-use super::Question;
+use super::{ClientAnswer, Question, Records};
 
 /// Octets that most clients with EDNS offer room for.
 const EDNS_OCTETS: u16 = 1232;
@@ -54,36 +55,6 @@ const CLIENTS: [Client; 3] = [
         edns: Some(EDNS_OCTETS),
     },
 ];
-
-/// What one kind of client is answered.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ClientAnswer {
-    /// Which client.
-    pub client: &'static str,
-    /// The response code, as `dig` shows it.
-    pub status: String,
-    /// Records in the answer section.
-    pub records: usize,
-    /// Length of the message.
-    pub octets: usize,
-    /// Whether TC is set.
-    pub truncated: bool,
-    /// Codes and texts of extended errors (RFC 8914).
-    pub errors: Vec<String>,
-    /// What left out records, if any were.
-    pub limit: Option<String>,
-}
-
-/// The records of an answer as a zone file would hold them.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Records {
-    /// Answer section.
-    pub answer: Vec<String>,
-    /// Authority section.
-    pub authority: Vec<String>,
-    /// Additional section.
-    pub additional: Vec<String>,
-}
 
 /// Asks as each kind of client would.
 pub(super) async fn ask_all(sources: &Sources, help: &Help, question: &Question) -> Vec<Vec<u8>> {
@@ -158,55 +129,32 @@ pub(super) fn describe(
     qtype: u16,
     possible: Option<usize>,
 ) -> (Vec<ClientAnswer>, Records) {
-    let messages: Vec<Option<Message>> = replies
-        .iter()
-        .map(|reply| Message::from_vec(reply).ok())
-        .collect();
-    let most = messages
-        .iter()
-        .flatten()
-        .map(|message| message.answers.len())
-        .max();
+    let decode = |reply: &Vec<u8>| Message::from_vec(reply).ok();
+    let messages: Vec<_> = replies.iter().map(decode).collect();
+    let most = messages.iter().flatten().map(|it| it.answers.len()).max();
     let possible = possible.or(most).unwrap_or(0);
-    let answers = CLIENTS.iter().zip(replies.iter().zip(&messages));
-    let answers = answers
-        .map(|(client, (reply, message))| match message {
-            Some(message) => ClientAnswer {
-                limit: limit(client, settings, qtype, message, possible),
-                ..read(client, reply.len(), message)
-            },
-            None => failure(client),
-        })
-        .collect();
+    let answers = izip!(&CLIENTS, replies, &messages).map(|(client, reply, message)| {
+        let Some(message) = message else {
+            // The slow path fails a query that nothing answers.
+            return ClientAnswer {
+                client: client.name.to_owned(),
+                status: "SERVFAIL".to_owned(),
+                ..ClientAnswer::default()
+            };
+        };
+        let errors = message.edns.iter().flat_map(dig::extended_errors);
+        ClientAnswer {
+            client: client.name.to_owned(),
+            status: dig::mnemonic(message.metadata.response_code),
+            records: message.answers.len(),
+            octets: reply.len(),
+            truncated: message.metadata.truncation,
+            errors: errors.map(|(code, text)| error_text(code, &text)).collect(),
+            limit: limit(client, settings, qtype, message, possible),
+        }
+    });
     let shown = messages.get(SHOWN).and_then(Option::as_ref);
-    (answers, shown.map(records).unwrap_or_default())
-}
-
-fn read(client: &Client, octets: usize, message: &Message) -> ClientAnswer {
-    let errors = message.edns.as_ref().map(dig::extended_errors);
-    let errors = errors.unwrap_or_default().into_iter();
-    ClientAnswer {
-        client: client.name,
-        status: dig::mnemonic(message.metadata.response_code),
-        records: message.answers.len(),
-        octets,
-        truncated: message.metadata.truncation,
-        errors: errors.map(|(code, text)| error_text(code, &text)).collect(),
-        limit: None,
-    }
-}
-
-/// What the slow path makes of a query that nothing answers.
-fn failure(client: &Client) -> ClientAnswer {
-    ClientAnswer {
-        client: client.name,
-        status: "SERVFAIL".to_owned(),
-        records: 0,
-        octets: 0,
-        truncated: false,
-        errors: Vec::new(),
-        limit: None,
-    }
+    (answers.collect(), shown.map(records).unwrap_or_default())
 }
 
 fn error_text(code: u16, text: &str) -> String {

@@ -4,23 +4,20 @@
 //! follows the fields of those views.
 
 use std::collections::HashMap;
-use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use crate::store::catalog::index::{Exclusion, Family, InstanceView, Target, eligibility};
 use crate::store::catalog::{Catalog, CheckEntry, Instance, NodeEntry};
-use crate::types::{CheckId, NODE_MAINTENANCE, ServiceName, Status};
+use crate::types::{NODE_MAINTENANCE, ServiceName, Status};
 
 use super::super::encode::rtype;
 use super::super::settings::Settings;
-use super::INSTANCES_MAX;
 use super::rule::NamedService;
+use super::{INSTANCES_MAX, InstanceReport, Instances, cut, dotted};
 
 /// Most checks that are named for one instance.
 const CHECKS_MAX: usize = 8;
-/// Longest text about one instance, in characters.
-const CHARACTERS_MAX: usize = 512;
 
 /// Why a node is doubted.
 const UNREACHED: &str = "the servers cannot reach the agent of its node";
@@ -31,36 +28,6 @@ pub(super) struct ServiceQuestion<'a> {
     pub(super) settings: &'a Settings,
     pub(super) qtype: u16,
     pub(super) type_text: String,
-}
-
-/// The instances of a service.
-#[derive(Clone, Debug, Default)]
-pub struct Instances {
-    /// All that are registered under its name.
-    pub registered: usize,
-    /// Those of them that the answer is drawn from, each record once.
-    pub included: usize,
-    /// The first ones in the order of lists, at most [`INSTANCES_MAX`].
-    pub shown: Vec<InstanceReport>,
-    /// Only one of those included is answered, as a CNAME.
-    aliases: bool,
-}
-
-/// One instance.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct InstanceReport {
-    /// Name of its node.
-    pub node: String,
-    /// Its id.
-    pub id: String,
-    /// Its own address, else that of its node.
-    pub address: String,
-    /// Its port.
-    pub port: u16,
-    /// Whether the answer is drawn from it.
-    pub included: bool,
-    /// The record that it gives, or why it gives none.
-    pub reason: String,
 }
 
 impl Instances {
@@ -86,17 +53,10 @@ pub(super) fn report(state: &Catalog, asked: &ServiceQuestion<'_>) -> Option<Ins
             Some(Candidate { node, instance })
         })
     };
-    let has_address = |candidate: Candidate<'_>| {
-        let view = asked.consider(candidate.node, candidate.instance);
-        view.is_ok_and(|view| view.family() != Family::Host)
-    };
-    let has_addresses = candidates().any(has_address);
-    // Who is doubted is answered only where nobody else is.
-    let is_trusted = |candidate: Candidate<'_>| {
-        let view = asked.consider(candidate.node, candidate.instance);
-        view.is_ok_and(|view| !view.doubted && asked.record(&view, has_addresses).is_ok())
-    };
-    let has_trusted = candidates().any(is_trusted);
+    let eligible = || candidates().filter_map(|it| asked.consider(it.node, it.instance).ok());
+    let has_addresses = eligible().any(|view| view.family() != Family::Host);
+    // A doubted instance is answered only if there is no other.
+    let has_trusted = eligible().any(|it| !it.doubted && asked.record(&it, has_addresses).is_ok());
     let mut drawn: HashMap<Record, Candidate<'_>> = HashMap::new();
     let mut instances = Instances {
         aliases: asked.qtype != rtype::SRV && !has_addresses,
@@ -126,38 +86,28 @@ pub(super) fn report(state: &Catalog, asked: &ServiceQuestion<'_>) -> Option<Ins
 }
 
 /// An instance on its node.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, derive_more::Display)]
+#[display("{} on {}", instance.service.id, instance.node)]
 struct Candidate<'a> {
     node: &'a NodeEntry,
     instance: &'a Instance,
 }
 
-impl fmt::Display for Candidate<'_> {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (id, node) = (&self.instance.service.id, &self.instance.node);
-        write!(formatter, "{id} on {node}")
-    }
-}
-
 impl Candidate<'_> {
     /// What it gives, and what is not quite well although it is included.
     fn praise(self, view: &InstanceView, record: &Record) -> String {
-        let weight = match record {
-            Record::Service { .. } => format!(" weight {}", view.weight),
-            Record::Address(_) | Record::Alias(_) => String::new(),
-        };
-        let warning = if view.warning {
+        let mut parts = vec![match record {
+            Record::Service { .. } => format!("{record} weight {}", view.weight),
+            Record::Address(_) | Record::Alias(_) => record.to_string(),
+        }];
+        if view.warning {
             let warnings = complaints(self.node, self.instance, Status::Warning);
-            format!(", warning: {warnings}")
-        } else {
-            String::new()
-        };
-        let doubt = if view.doubted {
-            format!(", doubted: {UNREACHED}, but there is no other")
-        } else {
-            String::new()
-        };
-        format!("{record}{weight}{warning}{doubt}")
+            parts.push(format!("warning: {warnings}"));
+        }
+        if view.doubted {
+            parts.push(format!("doubted: {UNREACHED}, but there is no other"));
+        }
+        parts.join(", ")
     }
 
     fn report(self, result: Result<String, String>) -> InstanceReport {
@@ -179,27 +129,19 @@ impl Candidate<'_> {
 }
 
 /// What tells two records apart.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, derive_more::Display)]
 enum Record {
     Address(IpAddr),
     /// In lower case.
+    #[display("CNAME {_0}")]
     Alias(String),
     /// Of two instances with the same target and port, either may be drawn, whatever its weight.
+    #[display("{target} port {port}")]
     Service {
         /// In lower case.
         target: String,
         port: u16,
     },
-}
-
-impl fmt::Display for Record {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Address(ip) => write!(formatter, "{ip}"),
-            Self::Alias(host) => write!(formatter, "CNAME {host}"),
-            Self::Service { target, port } => write!(formatter, "{target} port {port}"),
-        }
-    }
 }
 
 impl ServiceQuestion<'_> {
@@ -297,18 +239,8 @@ fn complaints(node: &NodeEntry, instance: &Instance, status: Status) -> String {
     named.join(", ")
 }
 
-/// At most [`CHARACTERS_MAX`] characters of `text`: what clients registered has any length.
-pub(super) fn cut(mut text: String) -> String {
-    if let Some((end, _)) = text.char_indices().nth(CHARACTERS_MAX) {
-        text.truncate(end);
-        text.push('…');
-    }
-    text
-}
-
 /// Who is in maintenance and why.
 fn maintenance(node: &NodeEntry, instance: &Instance) -> String {
-    let node_check = |id: &CheckId| id.as_str() == NODE_MAINTENANCE;
     let checks = node.node_checks().chain(&instance.checks);
     let mut entries = checks
         .map(|entry| &entry.check)
@@ -316,11 +248,8 @@ fn maintenance(node: &NodeEntry, instance: &Instance) -> String {
     let Some(check) = entries.next() else {
         return "in maintenance".to_owned();
     };
-    let who = if node_check(&check.id) {
-        "node in"
-    } else {
-        "in"
-    };
+    let of_node = check.id.as_str() == NODE_MAINTENANCE;
+    let who = if of_node { "node in" } else { "in" };
     match &*check.notes {
         "" => format!("{who} maintenance"),
         notes => format!("{who} maintenance: {notes}"),
@@ -336,13 +265,4 @@ fn unencodable(node: &NodeEntry, instance: &Instance) -> String {
         (None, None) if own.is_none() && of_node.is_none() => "there is no address".to_owned(),
         (None, None) => format!("node name {:?} is no domain name", node.node.name.as_str()),
     }
-}
-
-/// A name in wire format as people write it, in lower case.
-fn dotted(wire: &[u8]) -> String {
-    let labels = super::super::name::labels(wire);
-    let labels: Vec<String> = labels
-        .map(|label| label.to_ascii_lowercase().escape_ascii().to_string())
-        .collect();
-    labels.join(".")
 }

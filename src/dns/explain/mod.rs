@@ -15,21 +15,26 @@ mod rule;
 use std::str::FromStr;
 
 use hickory_proto::rr::RecordType;
+use itertools::Itertools;
 use prometheus_client::metrics::counter::Counter;
 
 use crate::types::Index;
 
 use super::answer::{Context, Sources, Tools};
-use super::name::{DomainError, NAME_OCTETS_MAX, Name, wire_from_text};
+use super::name::{DomainError, NAME_OCTETS_MAX, Name, labels, wire_from_text};
 use super::partial::Client;
 use super::settings::Settings;
 use super::slow::Help;
 
-pub use self::answers::{ClientAnswer, Records};
-pub use self::instances::{InstanceReport, Instances};
+pub use crate::client::explanation::{
+    ClientAnswer, Explanation, InstanceReport, Instances, Records, Ttl,
+};
 
 /// Most instances that are listed one by one.
 pub const INSTANCES_MAX: usize = 1_000;
+
+/// Longest text about one instance, in characters.
+const CHARACTERS_MAX: usize = 512;
 
 /// Why names get SERVFAIL before there is a catalog.
 const NOT_LOADED: &str = "no state of the catalog is loaded yet: what needs one fails (not ready) \
@@ -65,52 +70,9 @@ pub enum QuestionError {
     Name(#[from] DomainError),
     /// The type is not known.
     #[error(
-        "type {text:?} is no record type, one like A, AAAA, SRV, TXT or ANY is needed, or TYPE and a number"
+        "type {0:?} is no record type, one like A, AAAA, SRV, TXT or ANY is needed, or TYPE and a number"
     )]
-    Type {
-        /// The text that was refused.
-        text: String,
-    },
-}
-
-/// What a question gets, and why.
-#[derive(Clone, Debug)]
-pub struct Explanation {
-    /// The name as it was understood: complete, in lower case.
-    pub name: String,
-    /// The type asked for.
-    pub record_type: String,
-    /// Which rule the name fell under, in one word.
-    pub rule: &'static str,
-    /// What the name denotes, in a sentence.
-    pub meaning: String,
-    /// The service that the name denotes or would denote, where it is registered.
-    pub service: Option<String>,
-    /// Tags that the name asks for.
-    pub tags: Vec<String>,
-    /// The node that the name denotes.
-    pub node: Option<String>,
-    /// Index of the catalog's state that the instances are from.
-    pub index: Index,
-    /// Time to live of what is answered, where that comes from the configuration.
-    pub ttl: Option<Ttl>,
-    /// The instances of the service.
-    pub instances: Option<Instances>,
-    /// What each kind of client is answered.
-    pub answers: Vec<ClientAnswer>,
-    /// The records for a client that takes 1,232 octets.
-    pub records: Records,
-    /// What else decides about the answers.
-    pub notes: Vec<String>,
-}
-
-/// A time to live and where it comes from.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ttl {
-    /// In seconds.
-    pub seconds: u32,
-    /// The configuration key.
-    pub source: String,
+    Type(String),
 }
 
 impl Ttl {
@@ -132,17 +94,9 @@ impl Question {
             return Err(QuestionError::Empty);
         }
         let wire = wire_from_text(name, NAME_OCTETS_MAX)?;
-        let record_type = read_type(record_type).ok_or_else(|| QuestionError::Type {
-            text: record_type.chars().take(64).collect(),
-        })?;
+        let record_type = read_type(record_type)
+            .ok_or_else(|| QuestionError::Type(record_type.chars().take(64).collect()))?;
         Ok(Self { wire, record_type })
-    }
-
-    fn name(&self) -> Name {
-        let mut name = Name::default();
-        name.read(&self.wire)
-            .expect("`parse` makes whole names that are not too long");
-        name
     }
 
     fn qtype(&self) -> u16 {
@@ -151,15 +105,7 @@ impl Question {
 
     /// The name as people write it.
     fn text(&self) -> String {
-        let labels = super::name::labels(&self.wire);
-        let text: String = labels
-            .map(|label| label.escape_ascii().to_string() + ".")
-            .collect();
-        if text.is_empty() {
-            ".".to_owned()
-        } else {
-            text
-        }
+        dotted(&self.wire) + "."
     }
 }
 
@@ -175,27 +121,23 @@ fn read_type(text: &str) -> Option<RecordType> {
 impl Explainer {
     /// Explains what is answered from these sources and with this help.
     pub fn new(sources: Sources, help: impl Into<Help>) -> Self {
-        // What is explained was not asked: it does not count.
-        let unencodable = Counter::default();
-        Self {
-            sources: Sources {
-                unencodable,
-                reminders: None,
-                ..sources
-            },
-            help: help.into(),
-        }
+        let help = help.into();
+        Self { sources, help }
     }
 
     /// Explains what `question` is answered now. Takes as long as its service is large: not for a
     /// thread that must not block.
     pub async fn explain(&self, question: &Question) -> Explanation {
+        // An explanation is no query: it is neither counted nor logged.
         let sources = Sources {
             unencodable: Counter::default(),
+            reminders: None,
             ..self.sources.clone()
         };
         let settings = sources.settings.load_full();
-        let name = question.name();
+        let mut name = Name::default();
+        name.read(&question.wire)
+            .expect("`parse` makes whole names that are not too long");
         let context = Context {
             settings: &settings,
             qtype: question.qtype(),
@@ -227,7 +169,9 @@ impl Explainer {
             ttl => ttl,
         };
         let mut notes = rule.notes;
-        notes.extend(unencodable(&sources));
+        if sources.unencodable.get() > 0 {
+            notes.push("records that no message can carry were left out".to_owned());
+        }
         notes.extend(staleness(&sources, &settings));
         if !sources.catalog.is_whole() {
             notes.push(PARTIAL.to_owned());
@@ -235,12 +179,12 @@ impl Explainer {
         Explanation {
             name: question.text(),
             record_type: question.record_type.to_string(),
-            rule: rule.word,
+            rule: rule.word.to_owned(),
             meaning: rule.meaning,
             service: rule.service.as_ref().map(|denoted| denoted.name.clone()),
             tags: rule.service.map_or_else(Vec::new, |denoted| denoted.tags),
             node: rule.node,
-            index: state.applied(),
+            index: state.applied().0,
             ttl,
             instances,
             answers,
@@ -248,11 +192,6 @@ impl Explainer {
             notes,
         }
     }
-}
-
-fn unencodable(sources: &Sources) -> Option<String> {
-    let left_out = sources.unencodable.get() > 0;
-    left_out.then(|| "records that no message can carry were left out".to_owned())
 }
 
 fn staleness(sources: &Sources, settings: &Settings) -> Option<String> {
@@ -272,4 +211,19 @@ fn staleness(sources: &Sources, settings: &Settings) -> Option<String> {
         ),
         true => format!("the leader was last heard of {age:?} ago"),
     })
+}
+
+/// At most [`CHARACTERS_MAX`] characters of `text`: what clients registered has any length.
+fn cut(mut text: String) -> String {
+    if let Some((end, _)) = text.char_indices().nth(CHARACTERS_MAX) {
+        text.truncate(end);
+        text.push('…');
+    }
+    text
+}
+
+/// A name in wire format as people write it, in lower case and without the final dot.
+fn dotted(wire: &[u8]) -> String {
+    let lower = wire.to_ascii_lowercase();
+    labels(&lower).map(<[u8]>::escape_ascii).join(".")
 }

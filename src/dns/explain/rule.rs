@@ -2,6 +2,8 @@
 
 use std::net::IpAddr;
 
+use itertools::Itertools;
+
 use crate::store::catalog::Catalog;
 use crate::store::catalog::state::AddressOwner;
 use crate::types::NodeName;
@@ -13,8 +15,7 @@ use super::super::name::{DottedName, Name};
 use super::super::reverse::{self, Reverse};
 use super::super::settings::{Home, Settings, Zone};
 use super::super::subject::{Flaw, Subject};
-use super::Ttl;
-use super::instances::cut;
+use super::{Ttl, cut};
 
 /// What a name denotes that only the catalog knows, while there is none.
 const NOT_LOADED: &str = "not known: this agent has no state of the catalog yet";
@@ -50,24 +51,18 @@ impl Rule {
         }
     }
 
-    fn with_node_ttl(self, settings: &Settings) -> Self {
-        let ttl = Ttl {
+    fn with_node_ttl(mut self, settings: &Settings) -> Self {
+        self.ttl = Some(Ttl {
             seconds: settings.node_ttl,
             source: "dns_config.node_ttl".to_owned(),
-        };
-        Self {
-            ttl: Some(ttl),
-            ..self
-        }
+        });
+        self
     }
 
     /// For names whose only record is the SOA that says that there is nothing.
-    fn with_negative_ttl(self, settings: &Settings) -> Self {
-        let ttl = Ttl::of_denial(settings);
-        Self {
-            ttl: Some(ttl),
-            ..self
-        }
+    fn with_negative_ttl(mut self, settings: &Settings) -> Self {
+        self.ttl = Some(Ttl::of_denial(settings));
+        self
     }
 }
 
@@ -81,8 +76,7 @@ pub(super) fn find(
     let settings = context.settings;
     match settings.home(name) {
         Home::Outside => {
-            let zones: Vec<String> = settings.catalog_zones().map(text).collect();
-            let zones = zones.join(" and ");
+            let zones = settings.catalog_zones().map(text).join(" and ");
             let meaning = format!("below neither {zones} nor arpa. nor a zone from a file");
             Rule::new("outside", meaning)
         }
@@ -184,14 +178,9 @@ fn node_name(settings: &Settings, tools: &mut Tools, state: &Catalog, wire: &[u8
         return Rule::new(word, meaning).with_negative_ttl(settings);
     };
     let node = &entry.node;
-    let mut rule = Rule::new(
-        "node",
-        format!(
-            "node {:?}, whose health does not matter",
-            node.name.as_str()
-        ),
-    )
-    .with_node_ttl(settings);
+    let name = node.name.as_str();
+    let meaning = format!("node {name:?}, whose health does not matter");
+    let mut rule = Rule::new("node", meaning).with_node_ttl(settings);
     rule.node = Some(node.name.to_string());
     let tagged = ["lan_ipv4", "lan_ipv6"].into_iter().filter_map(|label| {
         let address = node.tagged_addresses.get(label)?;
@@ -201,8 +190,7 @@ fn node_name(settings: &Settings, tools: &mut Tools, state: &Catalog, wire: &[u8
         address if address.is_none() => "no address".to_owned(),
         address => format!("address {address}"),
     };
-    let addresses: Vec<String> = std::iter::once(address).chain(tagged).collect();
-    let addresses = addresses.join(", ");
+    let addresses = std::iter::once(address).chain(tagged).join(", ");
     rule.notes.push(cut(format!("the node has {addresses}")));
     rule
 }
@@ -322,18 +310,12 @@ fn reverse_name(
     if !is_loaded {
         return rule(NOT_LOADED.to_owned());
     }
-    if name.labels() == zone.labels {
-        return rule("a reverse zone itself".to_owned()).with_negative_ttl(settings);
-    }
-    let ip: IpAddr = match reverse::read(name) {
+    let denied = |meaning: &str| Rule::new("reverse", meaning).with_negative_ttl(settings);
+    let ip = match reverse::read(name) {
+        _ if name.labels() == zone.labels => return denied("a reverse zone itself"),
         Reverse::Address(ip) => ip.to_canonical(),
-        Reverse::Part => {
-            let meaning = "part of an address: longer names may exist".to_owned();
-            return rule(meaning).with_negative_ttl(settings);
-        }
-        Reverse::Other => {
-            return rule("no address".to_owned()).with_negative_ttl(settings);
-        }
+        Reverse::Part => return denied("part of an address: longer names may exist"),
+        Reverse::Other => return denied("no address"),
     };
     match tools.owner_of(ip) {
         Some(AddressOwner::Node(node)) => {
@@ -346,9 +328,7 @@ fn reverse_name(
             let meaning = format!("{ip}, the address of an instance of service {service:?}");
             rule(meaning).with_node_ttl(settings)
         }
-        None => {
-            rule(format!("{ip}, which no node and no instance has")).with_negative_ttl(settings)
-        }
+        None => denied(&format!("{ip}, which no node and no instance has")),
     }
 }
 
