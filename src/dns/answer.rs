@@ -5,9 +5,6 @@
 //! records there are, `encode` writes them over the query. Nothing here locks, allocates (once the
 //! names asked are known) or waits.
 //!
-//! Long, since what a query needs besides its octets, and what may be missing of that, is decided in
-//! one place.
-//!
 //! **Invariant**: an accepted query always gets a reply.
 
 use std::net::IpAddr;
@@ -27,18 +24,19 @@ use super::behind::{Leader, LookupMiss, UpstreamFacts};
 use super::cache::{Cache, View};
 use super::compress::NameParts;
 use super::edns::{Code, Edns, Text};
-use super::encode::{Conclusion, Message, Rcode, Section, Unwritten, rtype};
+use super::encode::{Conclusion, Rcode, rtype};
 use super::freshness::Freshness;
 use super::handler::{self, Handler, ReceivedQuery, Reply, Transport};
+use super::message::{Message, Section, Unwritten};
 use super::name::{DottedName, Name};
-use super::partial::{Client, Portion, Reminders, Teller};
 use super::question::{CLASS_ANY, CLASS_IN, HEADER_OCTETS, Packet, Query, QuestionBuffers, decode};
 use super::random::Random;
+use super::reminders::Reminders;
 use super::select::Scratch;
 use super::settings::{Home, Settings, Zone};
-use super::srv::Glue;
 use super::subject::Subject;
 use super::tags::Reasons;
+use super::tools::{Client, Context, Memory, Tools, Verdict};
 use super::{node, reverse, service, zone};
 
 /// Time without word from a leader after which answers are marked as stale.
@@ -73,269 +71,6 @@ pub struct Responder {
     asked: QuestionBuffers,
     last: handler::QuerySummary,
     tools: Tools,
-}
-
-/// What answering needs besides the query.
-#[derive(Debug)]
-pub(super) struct Tools {
-    pub(super) catalog: Reader,
-    services: Cache<ServiceView>,
-    nodes: Cache<NodeView>,
-    pub(super) random: Random,
-    pub(super) scratch: Scratch,
-    pub(super) glue: Vec<Glue>,
-    pub(super) dotted: DottedName,
-    /// The name being followed in a chain of aliases.
-    pub(super) inner: Name,
-    /// Why no instance of the service asked is eligible.
-    pub(super) reasons: Reasons,
-    /// Whether the answer is marked as stale.
-    stale: bool,
-    /// Whether the answer leaves instances out.
-    pub(super) is_partial: bool,
-    /// How much of them it has, where the client can be told.
-    pub(super) portion: Option<Portion>,
-    pub(super) teller: Teller,
-    unencodable: Counter,
-    memory: Memory,
-    /// Names that servers have told of for this query.
-    known: Vec<(ViewKey, Presence)>,
-    /// What the answer lacks.
-    lack: Option<LookupMiss>,
-    /// Something that exists went while it was being answered.
-    torn: bool,
-    /// The query, where it may be needed again.
-    query: Vec<u8>,
-}
-
-/// What the catalog is worth.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Memory {
-    /// It has everything that exists.
-    Whole,
-    /// It has what was asked for before.
-    Partial,
-    /// It does not count for names that are not in [`Tools::known`].
-    Outdated,
-}
-
-/// What the parts that write records need to know of a query.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Context<'a> {
-    pub(super) settings: &'a Settings,
-    pub(super) qtype: u16,
-    pub(super) client: Client,
-    /// Most answers of a service: `udp_answer_limit` for a client that has not said what it takes.
-    pub(super) answers_max: usize,
-    /// Most instances to look at one by one: those of names with several tags.
-    pub(super) scan_max: usize,
-}
-
-/// How a query ends.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Verdict {
-    pub(super) rcode: Rcode,
-    pub(super) truncated: bool,
-    /// The text of [`Code::Other`] are [`Tools::reasons`].
-    pub(super) error: Option<Code>,
-}
-
-impl Verdict {
-    /// NOERROR with what was written.
-    pub(super) fn answered(truncated: bool) -> Self {
-        Self {
-            rcode: Rcode::NoError,
-            truncated,
-            error: None,
-        }
-    }
-
-    fn failed(code: Code) -> Self {
-        Self {
-            rcode: Rcode::ServFail,
-            truncated: false,
-            error: Some(code),
-        }
-    }
-}
-
-impl Tools {
-    /// Tools that have met no name yet.
-    pub(super) fn new(
-        catalog: Reader,
-        unencodable: Counter,
-        reminders: Option<Arc<Reminders>>,
-    ) -> Self {
-        let mut random = Random::new();
-        Self {
-            memory: if catalog.is_whole() {
-                Memory::Whole
-            } else {
-                Memory::Partial
-            },
-            known: Vec::new(),
-            lack: None,
-            torn: false,
-            query: Vec::new(),
-            catalog,
-            services: Cache::new(random.next()),
-            nodes: Cache::new(random.next()),
-            random,
-            scratch: Scratch::default(),
-            glue: Vec::new(),
-            dotted: DottedName::default(),
-            inner: Name::default(),
-            reasons: Reasons::default(),
-            stale: false,
-            is_partial: false,
-            portion: None,
-            teller: Teller::new(reminders),
-            unencodable,
-        }
-    }
-
-    /// A service by its name in lower case, with its TTL. A label with a dot in it (`a\.b`) names
-    /// none: dots separate tags.
-    pub(super) fn service(
-        &mut self,
-        folded: &[u8],
-        settings: &Settings,
-    ) -> Option<(View<ServiceView>, u32)> {
-        if folded.contains(&b'.') {
-            return None;
-        }
-        if self.memory == Memory::Outdated
-            && !is_known(&self.known, |wanted| is_service(wanted, folded))
-        {
-            self.miss(service_of(folded));
-            return None;
-        }
-        let dns = self.catalog.dns();
-        let found = self.services.view(folded, || {
-            Some((dns.service(folded)?, settings.service_ttl(folded)))
-        });
-        if found.is_none() && self.memory != Memory::Whole {
-            self.miss(service_of(folded));
-        }
-        found
-    }
-
-    /// A node by its name in lower case.
-    pub(super) fn node(&mut self, folded: &[u8]) -> Option<View<NodeView>> {
-        if self.memory == Memory::Outdated
-            && !is_known(&self.known, |wanted| is_node(wanted, folded))
-        {
-            self.miss(node_of(folded));
-            return None;
-        }
-        let dns = self.catalog.dns();
-        let found = self.nodes.view(folded, || Some((dns.node(folded)?, 0)));
-        if found.is_none() && self.memory != Memory::Whole {
-            self.miss(node_of(folded));
-        }
-        found.map(|(view, _)| view)
-    }
-
-    /// The node whose name are the labels of `wire`.
-    pub(super) fn node_of_labels(&mut self, wire: &[u8]) -> Result<View<NodeView>, bool> {
-        let dns = self.catalog.dns();
-        let folded = self.dotted.join(wire).ok_or(false)?;
-        let usable = self.memory != Memory::Outdated
-            || is_known(&self.known, |wanted| is_node(wanted, folded));
-        let found = if usable {
-            self.nodes.view(folded, || Some((dns.node(folded)?, 0)))
-        } else {
-            None
-        };
-        if let Some((view, _)) = found {
-            return Ok(view);
-        }
-        let is_suffix = dns.is_node_suffix(folded);
-        if self.memory != Memory::Whole {
-            let wanted = node_of(folded);
-            self.miss(wanted);
-        }
-        Err(is_suffix)
-    }
-
-    /// Who has an address.
-    pub(super) fn owner_of(&mut self, ip: IpAddr) -> Option<AddressOwner> {
-        let known = is_known(&self.known, |wanted| *wanted == ViewKey::Address(ip));
-        if self.memory == Memory::Outdated && !known {
-            self.miss(Some(ViewKey::Address(ip)));
-            return None;
-        }
-        let owner = self.catalog.dns().owner_of(ip);
-        if owner.is_none() && self.memory != Memory::Whole {
-            self.miss(Some(ViewKey::Address(ip)));
-        }
-        owner
-    }
-
-    /// Whether some instance has a tag. Where not all instances are here nobody can say, and what
-    /// may exist must not be called missing.
-    pub(super) fn is_tag(&self, folded: &[u8]) -> bool {
-        self.memory != Memory::Whole || self.catalog.dns().is_tag(folded)
-    }
-
-    /// Something is not in memory, which does not have everything. What nothing can be called does
-    /// not exist.
-    #[cold]
-    fn miss(&mut self, wanted: Option<ViewKey>) {
-        let Some(wanted) = wanted else { return };
-        let mut known = self.known.iter();
-        match known.find(|(known, _)| *known == wanted) {
-            Some((_, Presence::Missing)) => {}
-            Some((_, Presence::Present)) => self.torn = true,
-            None => {
-                let fresh = self.memory == Memory::Outdated;
-                self.lack.get_or_insert(LookupMiss::Name { wanted, fresh });
-            }
-        }
-    }
-
-    /// Begins with a query, of which `known` is known.
-    fn begin(&mut self, query: &[u8], known: Option<&UpstreamFacts>) {
-        self.lack = None;
-        self.torn = false;
-        if self.memory != Memory::Whole {
-            self.memory = Memory::Partial;
-            self.query.clear();
-            self.query.extend_from_slice(query);
-            self.known.clear();
-            let names = known.into_iter().flat_map(|known| &known.names);
-            self.known.extend(names.cloned());
-        }
-    }
-
-    /// Counts a record that no message can carry.
-    pub(super) fn count_unencodable(&self) {
-        self.unencodable.inc();
-    }
-}
-
-fn parse<N: FromStr>(folded: &[u8]) -> Option<N> {
-    std::str::from_utf8(folded).ok()?.parse().ok()
-}
-
-fn is_known(known: &[(ViewKey, Presence)], is_it: impl Fn(&ViewKey) -> bool) -> bool {
-    known.iter().any(|(wanted, _)| is_it(wanted))
-}
-
-fn service_of(folded: &[u8]) -> Option<ViewKey> {
-    parse(folded).map(ViewKey::Service)
-}
-
-fn node_of(folded: &[u8]) -> Option<ViewKey> {
-    parse(folded).map(ViewKey::Node)
-}
-
-fn is_service(wanted: &ViewKey, folded: &[u8]) -> bool {
-    matches!(wanted, ViewKey::Service(name) if name.as_str().as_bytes() == folded)
-}
-
-fn is_node(wanted: &ViewKey, folded: &[u8]) -> bool {
-    matches!(wanted, ViewKey::Node(name) if name.as_str().as_bytes() == folded)
 }
 
 impl Responder {
@@ -560,7 +295,7 @@ impl Exchange<'_> {
             Subject::Missing => zone::deny(message, Rcode::NxDomain, NameParts::Apex),
             // What exists there is not known: NXDOMAIN would be a lie that resolvers keep.
             Subject::Unreachable => Verdict::failed(Code::NoReachableAuthority),
-            Subject::Address(ip) => answer_address(&context, message, self.name, ip),
+            Subject::Address(ip) => zone::answer_address(&context, message, self.name, ip),
             Subject::Node { labels } => node::answer(&context, tools, message, self.name, labels),
             Subject::Service { labels, implied } => {
                 return service::answer(&context, tools, message, self.name, labels, implied);
@@ -692,28 +427,4 @@ enum Staleness {
     AskLeader,
     /// It may not.
     Unusable(Verdict),
-}
-
-/// The address in its own name, as in `<hex>.addr`; other types are NODATA.
-pub(super) fn answer_address(
-    context: &Context<'_>,
-    message: &mut Message<'_>,
-    name: &Name,
-    ip: IpAddr,
-) -> Verdict {
-    let ttl = context.settings.node_ttl;
-    if !fits_type(context.qtype, ip) {
-        let owner = NameParts::end_of_question(name, 1);
-        return zone::deny(message, Rcode::NoError, owner);
-    }
-    let written = message.address(Section::Answer, NameParts::Question, ttl, ip);
-    Verdict::answered(written == Err(Unwritten::Full))
-}
-
-/// Whether a question of this type asks for this address.
-pub(super) fn fits_type(qtype: u16, ip: IpAddr) -> bool {
-    match ip {
-        IpAddr::V4(_) => matches!(qtype, rtype::A | rtype::ANY),
-        IpAddr::V6(_) => matches!(qtype, rtype::AAAA | rtype::ANY),
-    }
 }

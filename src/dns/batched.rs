@@ -18,6 +18,7 @@ use nix::sys::socket::{
 use nix::sys::time::TimeSpec;
 
 use super::batch::{Batch, Link, SLOTS, Slot, Wait};
+use super::socket::system::PacketInfo;
 use super::socket::{Datagrams, Local};
 
 /// One socket with the headers that its system calls need.
@@ -73,15 +74,6 @@ impl Family for SockaddrIn6 {
     fn general(self) -> SocketAddr {
         SocketAddr::V6(self.into())
     }
-}
-
-/// The control message that sets the address a datagram leaves from.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum PacketInfo {
-    /// ip(7), `IP_PKTINFO`.
-    V4(libc::in_pktinfo),
-    /// ipv6(7), `IPV6_PKTINFO`.
-    V6(libc::in6_pktinfo),
 }
 
 impl BatchSocket {
@@ -272,34 +264,4 @@ fn fill<A: Family>(slot: &mut Slot, message: &RecvMsg<'_, '_, A>, wildcard: bool
         }
     }
     slot.received != Duration::MAX && (slot.local.is_some() || !wildcard)
-}
-
-impl PacketInfo {
-    /// As nix wants it.
-    pub(crate) fn control_message(&self) -> ControlMessage<'_> {
-        match self {
-            Self::V4(info) => ControlMessage::Ipv4PacketInfo(info),
-            Self::V6(info) => ControlMessage::Ipv6PacketInfo(info),
-        }
-    }
-}
-
-impl From<Local> for PacketInfo {
-    fn from(local: Local) -> Self {
-        match local {
-            Local::V4(address) => Self::V4(libc::in_pktinfo {
-                ipi_ifindex: 0,
-                ipi_spec_dst: libc::in_addr {
-                    s_addr: u32::from_ne_bytes(address.octets()),
-                },
-                ipi_addr: libc::in_addr { s_addr: 0 },
-            }),
-            Local::V6(address, interface) => Self::V6(libc::in6_pktinfo {
-                ipi6_addr: libc::in6_addr {
-                    s6_addr: address.octets(),
-                },
-                ipi6_ifindex: interface,
-            }),
-        }
-    }
 }

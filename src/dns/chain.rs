@@ -2,14 +2,15 @@
 //!
 //! Names outside the zone are the resolver's business. A chain ends at its first repeat.
 
-use super::answer::{Context, Tools, fits_type};
+use super::addresses::{Spot, Step, put_node, put_service};
 use super::compress::{NameParts, Place};
-use super::encode::{Message, rtype};
+use super::encode::rtype;
+use super::message::Message;
 use super::name::Name;
-use super::service::{Spot, Step};
 use super::settings::Home;
 use super::subject::Subject;
-use super::{lookup, node, service, zone};
+use super::tools::{Context, Tools, fits_type};
+use super::{lookup, zone};
 
 /// Most names that are looked up behind the first alias.
 const DEPTH_MAX: usize = 3;
@@ -88,14 +89,14 @@ fn resolve(
             let guard = tools.node_of_labels(name.wire(0, labels)).ok();
             let node = guard.as_deref().and_then(Option::as_deref);
             node.map_or(nothing, |node| {
-                node::put(context, tools, message, spot, node)
+                put_node(context, tools, message, spot, node)
             })
         }
         Subject::Service {
             labels,
             implied: false,
         } => lookup::resolve(context, tools, name, labels, |tools, found| {
-            service::put_addresses(context, tools, message, spot, &found)
+            put_service(context, tools, message, spot, &found)
         })
         .unwrap_or(nothing),
         _ => nothing,

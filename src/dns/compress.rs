@@ -4,7 +4,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::encode::{Message, Unwritten};
+use super::message::{Message, Unwritten};
 use super::name::{NAME_OCTETS_MAX, Name, labels};
 use super::question::HEADER_OCTETS;
 
@@ -66,15 +66,6 @@ pub(super) enum WholeName<'a> {
     Below(IpAddr, &'a [u8]),
     /// A host name in wire format with its root.
     Host(&'a [u8]),
-}
-
-/// Ends of generated names that are in the message already, by position.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct SuffixTable {
-    zone: Option<u16>,
-    datacenter: Option<u16>,
-    node: Option<u16>,
-    service: Option<u16>,
 }
 
 impl Message<'_> {

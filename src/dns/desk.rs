@@ -4,8 +4,7 @@ use std::sync::Mutex;
 
 use super::batch::OCTETS_MAX;
 use super::behind::{LookupMiss, UpstreamFacts};
-use super::handler::{Handler, QuerySummary, ReceivedQuery, Reply};
-use super::server::Handlers;
+use super::handler::{Handler, Handlers, QuerySummary, ReceivedQuery, Reply};
 
 /// A pool of desks. Answering does not await, so there are never more desks than the runtime has
 /// threads, however many connections are open.

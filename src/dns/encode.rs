@@ -1,7 +1,7 @@
 //! Writes an answer over its query: the question stays, to the letter, and everything after it is
 //! overwritten.
 //!
-//! Owns the size limit, the form of records and the counts in the header; `compress` writes the
+//! Owns the form of records and the counts in the header; `compress` writes the
 //! names in them. Which records there are is for others to say.
 //!
 //! **Invariant**: what does not fit changes nothing that counts: every record is written whole or
@@ -9,8 +9,9 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use super::compress::{NameParts, Place, SuffixTable, WholeName};
+use super::compress::{NameParts, Place, WholeName};
 use super::edns::{Code, Edns, Subnet, Text};
+use super::message::{Message, Section, Unwritten};
 use super::question::{CLASS_IN, HEADER_OCTETS, TYPE_OPT};
 use super::settings::{Settings, Zone};
 
@@ -75,34 +76,6 @@ impl Rcode {
     }
 }
 
-/// Why a record was not written; nothing of it is in the message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Unwritten {
-    /// It does not fit into what the client accepts.
-    Full,
-    /// A name in it would be longer than 255 octets: no message can carry it.
-    Unencodable,
-}
-
-/// Sections after the question.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Section {
-    /// Answer.
-    Answer,
-    /// Authority.
-    Authority,
-    /// Additional.
-    Additional,
-}
-
-/// A state to come back to.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Mark {
-    at: usize,
-    known: SuffixTable,
-    counts: [u16; 3],
-}
-
 /// What the header and the OPT record of an answer say.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Conclusion {
@@ -114,76 +87,7 @@ pub(super) struct Conclusion {
     pub(super) truncated: bool,
 }
 
-/// An answer being written.
-#[derive(Debug)]
-pub(super) struct Message<'b> {
-    pub(super) buffer: &'b mut [u8],
-    pub(super) settings: &'b Settings,
-    /// Zone of generated names.
-    pub(super) zone: &'b Zone,
-    /// Where the next octet goes.
-    pub(super) at: usize,
-    /// Records end here, so that the OPT record always fits.
-    pub(super) end: usize,
-    pub(super) known: SuffixTable,
-    counts: [u16; 3],
-    question: u16,
-}
-
-impl<'b> Message<'b> {
-    /// An answer to the query whose question ends at `question_end`, of at most `octets_max` octets
-    /// with its OPT record. Generated names are made below `zone`.
-    pub(super) fn new(
-        buffer: &'b mut [u8],
-        settings: &'b Settings,
-        zone: &'b Zone,
-        question_end: usize,
-        octets_max: usize,
-        edns: Option<&Edns>,
-    ) -> Self {
-        let reserved = edns.map_or(0, Edns::octets);
-        Self {
-            end: octets_max.min(buffer.len()).saturating_sub(reserved),
-            buffer,
-            settings,
-            zone,
-            at: question_end,
-            known: SuffixTable::default(),
-            counts: [0; 3],
-            question: u16::from(question_end > HEADER_OCTETS),
-        }
-    }
-
-    /// Number of records in the answer section.
-    #[inline]
-    pub(super) fn answers(&self) -> usize {
-        let [answers, ..] = self.counts;
-        answers.into()
-    }
-
-    /// Octets that records may still take.
-    #[inline]
-    pub(super) fn room(&self) -> usize {
-        self.end.saturating_sub(self.at)
-    }
-
-    /// The state now.
-    #[inline]
-    pub(super) fn mark(&self) -> Mark {
-        Mark {
-            at: self.at,
-            known: self.known,
-            counts: self.counts,
-        }
-    }
-
-    /// Takes back everything after `mark`.
-    pub(super) fn rewind(&mut self, mark: Mark) {
-        self.at = mark.at;
-        self.known = mark.known;
-        self.counts = mark.counts;
-    }
-
+impl Message<'_> {
     /// Writes one record whole, or nothing of it.
     fn record(
         &mut self,
@@ -376,18 +280,6 @@ impl<'b> Message<'b> {
             self.at = start;
         }
         written
-    }
-
-    #[inline]
-    pub(super) fn put(&mut self, octets: &[u8]) -> Result<(), Unwritten> {
-        let end = self.at + octets.len();
-        if end > self.end {
-            return Err(Unwritten::Full);
-        }
-        let place = self.buffer.get_mut(self.at..end).ok_or(Unwritten::Full)?;
-        place.copy_from_slice(octets);
-        self.at = end;
-        Ok(())
     }
 
     /// Writes the length of RDATA that starts at `start` and ends here.

@@ -1,6 +1,7 @@
 //! What lies between the engine and the answers: one call for each query.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use super::behind::{LookupMiss, UpstreamFacts};
 
@@ -83,3 +84,6 @@ pub trait Handler: Send + 'static {
         QuerySummary::default()
     }
 }
+
+/// Makes handlers.
+pub(crate) type Handlers<H> = Arc<dyn Fn() -> H + Send + Sync>;

@@ -9,12 +9,12 @@ use std::ops::Range;
 use crate::store::catalog::index::{Eligible, Family, InstanceView, ServiceView, Subset};
 use crate::types::ServiceName;
 
-use super::answer::{Context, Tools};
 use super::encode::rtype;
 use super::name::{self, Name};
 use super::select::{Kind, Selection, Spans};
 use super::subject;
 use super::tags::{self, Choice, Reasons, Tags};
+use super::tools::{Context, Tools};
 
 /// The labels of a service's name.
 #[derive(Clone, Copy, Debug)]

@@ -1,14 +1,13 @@
 //! Names of nodes: their address, and their metadata as TXT records.
 
-use std::net::IpAddr;
-
 use crate::store::catalog::index::NodeView;
 
-use super::answer::{Context, Tools, Verdict};
+use super::addresses::{Spot, Step, put_node};
 use super::compress::NameParts;
-use super::encode::{Message, Rcode, Section, Unwritten, rtype};
+use super::encode::{Rcode, rtype};
+use super::message::{Message, Section, Unwritten};
 use super::name::Name;
-use super::service::{Spot, Step, conclude, put_alias};
+use super::tools::{Context, Tools, Verdict};
 use super::{chain, zone};
 
 /// Answers the name of a node, which is the first `labels` of `name`. Its health does not matter.
@@ -36,14 +35,14 @@ pub(super) fn answer(
         owner: NameParts::Question,
         ttl: context.settings.node_ttl,
     };
-    let mut truncated = match put(context, tools, message, spot, node) {
+    let mut truncated = match put_node(context, tools, message, spot, node) {
         Step::Done { truncated } => truncated,
         Step::Alias(place) => chain::follow(context, tools, message, spot, place),
     };
     if matches!(context.qtype, rtype::TXT | rtype::ANY) {
         truncated |= put_metadata(message, spot, node).is_err();
     }
-    let verdict = conclude(context, message, name, labels, truncated);
+    let verdict = zone::conclude(context, message, name, labels, truncated);
     let wants_more = matches!(context.qtype, rtype::A | rtype::AAAA) && !truncated;
     if wants_more && context.settings.additional_txt {
         let spot = Spot {
@@ -56,36 +55,6 @@ pub(super) fn answer(
         }
     }
     verdict
-}
-
-/// Writes the address that fits the type asked, or a CNAME where the address is a host name.
-pub(super) fn put(
-    context: &Context<'_>,
-    tools: &Tools,
-    message: &mut Message<'_>,
-    spot: Spot<'_>,
-    node: &NodeView,
-) -> Step {
-    let ip = match context.qtype {
-        rtype::A => node.v4.map(IpAddr::V4),
-        rtype::AAAA => node.v6.map(IpAddr::V6),
-        rtype::ANY => node.any,
-        _ => None,
-    };
-    if let Some(ip) = ip {
-        let written = message.address(spot.section, spot.owner, spot.ttl, ip);
-        return Step::Done {
-            truncated: written.is_err(),
-        };
-    }
-    let asks_address = matches!(
-        context.qtype,
-        rtype::A | rtype::AAAA | rtype::ANY | rtype::CNAME
-    );
-    match &node.host {
-        Some(host) if asks_address && node.any.is_none() => put_alias(tools, message, spot, host),
-        _ => Step::Done { truncated: false },
-    }
 }
 
 fn put_metadata(

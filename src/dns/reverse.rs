@@ -5,11 +5,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::store::catalog::state::AddressOwner;
 
-use super::answer::{Context, Tools, Verdict};
 use super::compress::{NameParts, Place};
-use super::encode::{Message, Rcode, Section, Unwritten, rtype};
+use super::encode::{Rcode, rtype};
+use super::message::{Message, Section, Unwritten};
 use super::name::{LABEL_OCTETS_MAX, Name};
 use super::settings::Zone;
+use super::tools::{Context, Tools, Verdict};
 use super::zone;
 
 /// Labels of a whole IPv4 name: four numbers and the apex's two.

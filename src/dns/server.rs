@@ -16,7 +16,7 @@ use std::time::Duration;
 use super::batch::{Batch, Link, Slot, Wait};
 use super::config::Config;
 use super::counters::{Counters, Row};
-use super::handler::{Handler, ReceivedQuery, Reply, Transport};
+use super::handler::{Handler, Handlers, ReceivedQuery, Reply, Transport};
 use super::queue::Queue;
 use super::slow::{Return, Slow};
 use super::socket::{Datagrams, WAIT_MAX};
@@ -31,9 +31,6 @@ const WAIT_BELIEVED: Duration = Duration::from_secs(600);
 
 /// A header, the least that is a query (RFC 1035 §4.1.1).
 const HEADER_OCTETS: usize = 12;
-
-/// Makes handlers.
-pub(crate) type Handlers<H> = Arc<dyn Fn() -> H + Send + Sync>;
 
 /// What a worker needs.
 pub(crate) struct Worker<H> {

@@ -296,20 +296,59 @@ impl Local {
 }
 
 #[cfg(target_os = "linux")]
-mod system {
+pub(super) mod system {
     //! What Linux offers beyond plain sockets.
 
     use std::io::{self, IoSlice};
     use std::net::{SocketAddr, UdpSocket};
     use std::os::fd::{AsRawFd, RawFd};
 
+    use nix::libc;
     use nix::sys::socket::{
         ControlMessage, MsgFlags, SockaddrStorage, sendmsg, setsockopt, sockopt,
     };
     use socket2::Socket;
 
-    use super::super::batched::PacketInfo;
     use super::Local;
+
+    /// The control message that sets the address a datagram leaves from.
+    #[derive(Clone, Copy, Debug)]
+    pub(crate) enum PacketInfo {
+        /// ip(7), `IP_PKTINFO`.
+        V4(libc::in_pktinfo),
+        /// ipv6(7), `IPV6_PKTINFO`.
+        V6(libc::in6_pktinfo),
+    }
+
+    impl PacketInfo {
+        /// As nix wants it.
+        pub(crate) fn control_message(&self) -> ControlMessage<'_> {
+            match self {
+                Self::V4(info) => ControlMessage::Ipv4PacketInfo(info),
+                Self::V6(info) => ControlMessage::Ipv6PacketInfo(info),
+            }
+        }
+    }
+
+    impl From<Local> for PacketInfo {
+        fn from(local: Local) -> Self {
+            match local {
+                Local::V4(address) => Self::V4(libc::in_pktinfo {
+                    ipi_ifindex: 0,
+                    ipi_spec_dst: libc::in_addr {
+                        s_addr: u32::from_ne_bytes(address.octets()),
+                    },
+                    ipi_addr: libc::in_addr { s_addr: 0 },
+                }),
+                Local::V6(address, interface) => Self::V6(libc::in6_pktinfo {
+                    ipi6_addr: libc::in6_addr {
+                        s6_addr: address.octets(),
+                    },
+                    ipi6_ifindex: interface,
+                }),
+            }
+        }
+    }
 
     pub(super) fn prepare(socket: &Socket, address: SocketAddr) -> io::Result<()> {
         setsockopt(socket, sockopt::ReceiveTimestampns, &true)?;

@@ -7,34 +7,19 @@ use std::sync::Arc;
 
 use crate::store::catalog::index::{InstanceView, NodeView, Target};
 
-use super::answer::{Context, Tools};
+use super::addresses::{Spot, Step, put_node};
 use super::chain;
 use super::compress::{NameParts, Place, WholeName};
-use super::encode::{Message, Section, Unwritten, rtype};
+use super::encode::rtype;
 use super::lookup::{Pool, ServiceMatch};
+use super::message::{Message, Section, Unwritten};
 use super::node;
 use super::partial::{self, Cut, Limit};
 use super::select::Kind;
-use super::service::{Spot, Step};
+use super::tools::{Context, Glue, Tools};
 
 /// Octets that hardly any SRV record is shorter than.
 const RECORD_OCTETS_MIN: usize = 36;
-
-/// What the additional section owes one SRV record.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Glue {
-    target: Place,
-    /// The addresses there, IPv4 first. None where the target leads to another name.
-    addresses: [Option<IpAddr>; 2],
-    /// The instance's position in its subset.
-    position: usize,
-    /// Where the view of its node is in memory, which tells nodes apart.
-    node: usize,
-    /// Whether the target is the name of that node.
-    is_node: bool,
-    /// Whether that node has metadata to be told.
-    has_txt: bool,
-}
 
 /// Writes SRV records and what belongs to them. Whether a record was left out for want of room.
 ///
@@ -258,7 +243,7 @@ fn put_chain(
         Target::Host(host) if !message.is_question(host) => {
             chain::follow(context, tools, message, spot, target)
         }
-        _ => match node::put(context, tools, message, spot, &instance.node) {
+        _ => match put_node(context, tools, message, spot, &instance.node) {
             Step::Done { truncated } => truncated,
             Step::Alias(place) => chain::follow(context, tools, message, spot, place),
         },

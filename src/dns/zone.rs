@@ -7,10 +7,12 @@ use crate::clock;
 use crate::store::catalog::index::NodeView;
 use crate::types::is_dns_label;
 
-use super::answer::{Context, Tools, Verdict, fits_type};
 use super::compress::{NameParts, Place};
-use super::encode::{Message, Rcode, Section, Unwritten, rtype};
+use super::encode::{Rcode, rtype};
+use super::message::{Message, Section, Unwritten};
+use super::name::Name;
 use super::select::{Kind, Selection, Spans};
+use super::tools::{Context, Tools, Verdict, fits_type};
 
 /// Service whose instances are the servers.
 const SERVERS: &[u8] = b"consul";
@@ -190,4 +192,40 @@ fn lower_case<'l>(node: &NodeView, label: &'l mut [u8; 64]) -> Option<&'l [u8]> 
 fn serial() -> u32 {
     let seconds = clock::since_epoch().as_secs();
     u32::try_from(seconds & u64::from(u32::MAX)).unwrap_or(0)
+}
+
+/// The address in its own name, as in `<hex>.addr`; other types are NODATA.
+pub(super) fn answer_address(
+    context: &Context<'_>,
+    message: &mut Message<'_>,
+    name: &Name,
+    ip: IpAddr,
+) -> Verdict {
+    let ttl = context.settings.node_ttl;
+    if !fits_type(context.qtype, ip) {
+        let owner = NameParts::end_of_question(name, 1);
+        return deny(message, Rcode::NoError, owner);
+    }
+    let written = message.address(Section::Answer, NameParts::Question, ttl, ip);
+    Verdict::answered(written == Err(Unwritten::Full))
+}
+
+/// NODATA where nothing was written, unless something was left out for want of room. The keyword is
+/// the label of `name` behind the first `labels`.
+pub(super) fn conclude(
+    context: &Context<'_>,
+    message: &mut Message<'_>,
+    name: &Name,
+    labels: usize,
+    truncated: bool,
+) -> Verdict {
+    match (message.answers(), truncated) {
+        (0, false) => {
+            let owner = NameParts::end_of_question(name, labels);
+            deny(message, Rcode::NoError, owner)
+        }
+        // An empty answer without TC would say that there is nothing.
+        (0, true) => Verdict::answered(true),
+        (_, truncated) => Verdict::answered(truncated && context.settings.enable_truncate),
+    }
 }

@@ -18,13 +18,11 @@ use hickory_proto::rr::RecordType;
 use itertools::Itertools;
 use prometheus_client::metrics::counter::Counter;
 
-use crate::types::Index;
-
-use super::answer::{Context, Sources, Tools};
+use super::answer::Sources;
 use super::name::{DomainError, NAME_OCTETS_MAX, Name, labels, wire_from_text};
-use super::partial::Client;
 use super::settings::Settings;
 use super::slow::Help;
+use super::tools::{Client, Context, Tools};
 
 pub use crate::client::explanation::{
     ClientAnswer, Explanation, InstanceReport, Instances, Records, Ttl,
@@ -99,6 +97,13 @@ impl Question {
         Ok(Self { wire, record_type })
     }
 
+    fn name(&self) -> Name {
+        let mut name = Name::default();
+        name.read(&self.wire)
+            .expect("`parse` makes whole names that are not too long");
+        name
+    }
+
     fn qtype(&self) -> u16 {
         self.record_type.into()
     }
@@ -135,9 +140,7 @@ impl Explainer {
             ..self.sources.clone()
         };
         let settings = sources.settings.load_full();
-        let mut name = Name::default();
-        name.read(&question.wire)
-            .expect("`parse` makes whole names that are not too long");
+        let name = question.name();
         let context = Context {
             settings: &settings,
             qtype: question.qtype(),

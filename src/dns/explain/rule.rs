@@ -1,20 +1,18 @@
 //! Which rule a name falls under, and what it denotes.
 
-use std::net::IpAddr;
-
 use itertools::Itertools;
 
 use crate::store::catalog::Catalog;
 use crate::store::catalog::state::AddressOwner;
 use crate::types::NodeName;
 
-use super::super::answer::{Context, Tools};
 use super::super::encode::rtype;
 use super::super::lookup::{self, Absence};
 use super::super::name::{DottedName, Name};
 use super::super::reverse::{self, Reverse};
 use super::super::settings::{Home, Settings, Zone};
 use super::super::subject::{Flaw, Subject};
+use super::super::tools::{Context, Tools};
 use super::{Ttl, cut};
 
 /// What a name denotes that only the catalog knows, while there is none.
