@@ -28,10 +28,7 @@ pub(super) struct Spot<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     /// They are written, or there were none; whether any did not fit.
-    Done {
-        /// Some did not fit.
-        truncated: bool,
-    },
+    Done { truncated: bool },
     /// A CNAME is written instead; its target is here.
     Alias(Place),
 }

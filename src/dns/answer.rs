@@ -7,35 +7,26 @@
 //!
 //! **Invariant**: an accepted query always gets a reply.
 
-use std::net::IpAddr;
-use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use prometheus_client::metrics::counter::Counter;
 
-use crate::api::{Presence, ViewKey};
 use crate::store::Reader;
-use crate::store::catalog::index::{NodeView, ServiceView};
-use crate::store::catalog::state::AddressOwner;
 
 use super::behind::{Leader, LookupMiss, UpstreamFacts};
-use super::cache::{Cache, View};
 use super::compress::NameParts;
 use super::edns::{Code, Edns, Text};
 use super::encode::{Conclusion, Rcode, rtype};
 use super::freshness::Freshness;
 use super::handler::{self, Handler, ReceivedQuery, Reply, Transport};
-use super::message::{Message, Section, Unwritten};
-use super::name::{DottedName, Name};
+use super::message::Message;
+use super::name::Name;
 use super::question::{CLASS_ANY, CLASS_IN, HEADER_OCTETS, Packet, Query, QuestionBuffers, decode};
-use super::random::Random;
 use super::reminders::Reminders;
-use super::select::Scratch;
 use super::settings::{Home, Settings, Zone};
 use super::subject::Subject;
-use super::tags::Reasons;
 use super::tools::{Client, Context, Memory, Tools, Verdict};
 use super::{node, reverse, service, zone};
 
@@ -144,12 +135,6 @@ impl Handler for Responder {
         self.respond(received, buffer, None)
     }
 
-    /// Never defers to the leader, however old this server's state is: stale answers are marked, or
-    /// SERVFAIL where `allow_stale` is off. Takes the time that it takes.
-    fn handle_alone(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply {
-        self.respond(received, buffer, Some(&UpstreamFacts::alone()))
-    }
-
     fn handle_knowing(
         &mut self,
         received: &ReceivedQuery,
@@ -224,12 +209,10 @@ impl Exchange<'_> {
     fn complete(&self, tools: &mut Tools, buffer: &mut [u8], reply: Reply) -> Reply {
         let lacks_name = matches!(tools.lack, Some(LookupMiss::Name { .. }));
         // Before there is a catalog, what is answered here does without one.
-        if !self.freshness.is_loaded() {
+        if !self.freshness.is_loaded() || !(lacks_name || tools.torn) {
             return reply;
         }
-        if !lacks_name && !tools.torn {
-            return reply;
-        }
+        // The reply has overwritten the query, which the slow path or the failure needs again.
         let query = buffer.iter_mut().zip(&tools.query);
         query.for_each(|(place, octet)| *place = *octet);
         let is_final = self.known.is_some_and(|known| known.alone) || !lacks_name;

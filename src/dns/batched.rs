@@ -149,22 +149,14 @@ impl<A: Family> Headers<A> {
         );
         (group, sent.map_or(0, Iterator::count))
     }
-}
 
-/// The slots of one `sendmmsg`.
-struct Group {
-    slots: [usize; SLOTS],
-    length: usize,
-}
-
-impl<A: Family> Headers<A> {
     fn receive(&mut self, batch: &mut Batch, wait: Wait) -> io::Result<()> {
         batch.clear();
         let flags = match wait {
             Wait::First => MsgFlags::MSG_WAITFORONE,
             Wait::No => MsgFlags::MSG_DONTWAIT,
         };
-        let whole;
+        let mut complete = true;
         let mut filled = 0;
         {
             let (slots, mut buffers) = batch.parts_mut();
@@ -173,15 +165,13 @@ impl<A: Family> Headers<A> {
             let fd = self.socket.socket().as_raw_fd();
             let messages = recvmmsg(fd, &mut self.incoming, slices.iter_mut(), flags, None)?;
             let wildcard = self.socket.is_wildcard();
-            let mut complete = true;
             for (slot, message) in slots.iter_mut().zip(messages) {
                 complete &= fill(slot, &message, wildcard);
                 filled += 1;
             }
-            whole = complete;
         }
         batch.set_filled(filled);
-        if !whole {
+        if !complete {
             // The kernel shortens the room for control messages to what the last ones took.
             self.incoming = incoming(&self.socket);
         }
@@ -217,6 +207,12 @@ impl<A: Family> Headers<A> {
         }
         refused
     }
+}
+
+/// The slots of one `sendmmsg`.
+struct Group {
+    slots: [usize; SLOTS],
+    length: usize,
 }
 
 /// The first slot from `from` on that is still to be sent.

@@ -5,12 +5,13 @@
 //!
 //! **Invariant**: an answer is made of memory alone, once everything that it lacked is known.
 
-use std::future::Future;
 use std::sync::{Arc, OnceLock};
 
 use tokio::time::{Instant, timeout_at};
 
 use crate::api::{Api, Presence, ViewKey, Views, WantError};
+
+use super::edns::Code;
 
 /// Most things that are asked for one query: names that a name may denote, and those in a chain of
 /// aliases.
@@ -62,15 +63,6 @@ pub(super) enum Leader {
     Lost,
 }
 
-/// Why a query gets no answer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum UpstreamError {
-    /// There is no data for a name yet.
-    NotReady,
-    /// Nobody could be asked, or nothing can be made of what was said.
-    Failed,
-}
-
 impl UpstreamFacts {
     /// Nobody is left to be asked.
     pub(super) fn alone() -> Self {
@@ -84,26 +76,20 @@ impl UpstreamFacts {
 
 impl Upstream {
     /// Makes an answer by `attempt`, which says what it lacks for one, asking for that until `limit`.
+    /// Fails with the extended error of the SERVFAIL.
     pub(super) async fn settle<T>(
         &self,
         limit: Instant,
         mut attempt: impl FnMut(&UpstreamFacts) -> Result<Option<T>, LookupMiss> + Send,
-    ) -> Result<T, UpstreamError> {
+    ) -> Result<T, Code> {
         let mut known = match self {
             Self::Nobody => UpstreamFacts::alone(),
             Self::Leader(_) | Self::Servers(_) => UpstreamFacts::default(),
         };
         for _ in 0..ASKED_MAX {
             match attempt(&known) {
-                Ok(answer) => return answer.ok_or(UpstreamError::Failed),
-                Err(LookupMiss::Freshness) => {
-                    let followed = self.catch_up(limit).await;
-                    known.leader = if followed {
-                        Leader::Followed
-                    } else {
-                        Leader::Lost
-                    };
-                }
+                Ok(answer) => return answer.ok_or(Code::NoReachableAuthority),
+                Err(LookupMiss::Freshness) => known.leader = self.catch_up(limit).await,
                 Err(LookupMiss::Name { wanted, fresh }) => {
                     match self.want(wanted.clone(), fresh, limit).await {
                         Ok(presence) => known.names.push((wanted, presence)),
@@ -121,48 +107,34 @@ impl Upstream {
                 }
             }
         }
-        Err(UpstreamError::Failed)
+        Err(Code::NoReachableAuthority)
     }
 
-    async fn catch_up(&self, limit: Instant) -> bool {
-        match self {
-            Self::Leader(api) => {
-                let Some(api) = api.get() else {
-                    return false;
-                };
-                let caught_up = in_time(limit, api.catch_up()).await;
-                caught_up.is_some_and(|caught_up| caught_up.is_ok())
-            }
-            Self::Nobody | Self::Servers(_) => false,
+    async fn catch_up(&self, limit: Instant) -> Leader {
+        if let Self::Leader(api) = self
+            && let Some(api) = api.get()
+            && let Ok(Ok(())) = timeout_at(limit, api.catch_up()).await
+        {
+            return Leader::Followed;
         }
+        Leader::Lost
     }
 
-    async fn want(
-        &self,
-        wanted: ViewKey,
-        fresh: bool,
-        limit: Instant,
-    ) -> Result<Presence, UpstreamError> {
+    async fn want(&self, wanted: ViewKey, fresh: bool, limit: Instant) -> Result<Presence, Code> {
         let Self::Servers(views) = self else {
-            return Err(UpstreamError::Failed);
+            return Err(Code::NoReachableAuthority);
         };
         let answer = if fresh {
-            in_time(limit, views.want_fresh(wanted)).await
+            timeout_at(limit, views.want_fresh(wanted)).await
         } else {
-            in_time(limit, views.want(wanted)).await
+            timeout_at(limit, views.want(wanted)).await
         };
         match answer {
-            Some(Ok(presence)) => Ok(presence),
-            Some(Err(WantError::Busy | WantError::Stopping)) => Err(UpstreamError::Failed),
-            Some(Err(WantError::Read(_) | WantError::Answer(_))) | None => {
-                Err(UpstreamError::NotReady)
-            }
+            Ok(Ok(presence)) => Ok(presence),
+            Ok(Err(WantError::Busy | WantError::Stopping)) => Err(Code::NoReachableAuthority),
+            Ok(Err(WantError::Read(_) | WantError::Answer(_))) | Err(_) => Err(Code::NotReady),
         }
     }
-}
-
-async fn in_time<T>(limit: Instant, future: impl Future<Output = T>) -> Option<T> {
-    timeout_at(limit, future).await.ok()
 }
 
 /// Whether it is a service that is also looked up with `_` in the place of each `-`.

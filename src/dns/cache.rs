@@ -145,17 +145,11 @@ fn hash(seed: u64, key: &[u8]) -> u64 {
         let (high, low) = (product >> 64, product & u128::from(u64::MAX));
         u64::try_from(high).unwrap_or(0) ^ u64::try_from(low).unwrap_or(0)
     };
-    let mut words = key.chunks_exact(8);
+    let (words, rest) = key.as_chunks();
     let mut state = seed ^ u64::try_from(key.len()).unwrap_or(0);
-    for word in words.by_ref() {
-        let word = word
-            .first_chunk()
-            .map_or(0, |word| u64::from_le_bytes(*word));
-        state = mix(state, word);
+    for word in words {
+        state = mix(state, u64::from_le_bytes(*word));
     }
-    let rest = words.remainder().iter();
-    mix(
-        state,
-        rest.fold(0, |word, octet| word << 8 | u64::from(*octet)),
-    )
+    let append = |word: u64, octet: &u8| word << 8 | u64::from(*octet);
+    mix(state, rest.iter().fold(0, append))
 }

@@ -282,13 +282,8 @@ fn hexadecimal_v4(ip: Ipv4Addr) -> [u8; 9] {
 fn hexadecimal_v6(ip: Ipv6Addr) -> [u8; 33] {
     let mut label = [32; 33];
     let (_, digits) = label.split_at_mut(1);
-    let words = ip.octets();
-    let words = words.chunks_exact(4).map(|word| {
-        let octets = word.first_chunk().copied().unwrap_or_default();
-        u32::from_be_bytes(octets)
-    });
-    for (digits, word) in digits.chunks_exact_mut(8).zip(words) {
-        digits.copy_from_slice(&hexadecimal(word));
+    for (digits, word) in digits.chunks_exact_mut(8).zip(ip.octets().as_chunks().0) {
+        digits.copy_from_slice(&hexadecimal(u32::from_be_bytes(*word)));
     }
     label
 }

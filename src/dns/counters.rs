@@ -122,60 +122,30 @@ impl Count {
 }
 
 impl Row {
-    /// Counts what was asked, by type, and whether its answer is stale.
-    pub(crate) fn asked(&self, asked: QuerySummary) {
-        let questions = asked
-            .qtype
-            .and_then(|qtype| self.questions.get(place(qtype)));
-        if let Some(count) = questions {
-            count.add(1);
+    /// Counts a question by type, and its answer if stale or partial. `add` is [`Count::add`] on a
+    /// worker's row, else [`Count::add_shared`].
+    pub(crate) fn asked(&self, asked: QuerySummary, add: impl Fn(&Count, u64)) {
+        if let Some(count) = asked.qtype.and_then(|it| self.questions.get(place(it))) {
+            add(count, 1);
         }
         if asked.stale {
-            self.stale.add(1);
+            add(&self.stale, 1);
         }
         if asked.partial {
-            self.partial.add(1);
+            add(&self.partial, 1);
         }
     }
 
-    /// The same where several threads write.
-    pub(crate) fn asked_shared(&self, asked: QuerySummary) {
-        let questions = asked
-            .qtype
-            .and_then(|qtype| self.questions.get(place(qtype)));
-        if let Some(count) = questions {
-            count.add_shared(1);
+    /// Counts an answer by its RCODE, and the time it took; `add` as for [`Row::asked`].
+    pub(crate) fn answer(&self, message: &[u8], time: Duration, add: impl Fn(&Count, u64)) {
+        let nanoseconds = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
+        if let Some(count) = self.answers.get(rcode(message)) {
+            add(count, 1);
         }
-        self.stale.add_shared(u64::from(asked.stale));
-        self.partial.add_shared(u64::from(asked.partial));
-    }
-
-    /// Counts an answer by its RCODE, and the time it took.
-    pub(crate) fn answer(&self, message: &[u8], time: Duration) {
-        let nanoseconds = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
-        self.answers
-            .get(rcode(message))
-            .into_iter()
-            .for_each(|count| count.add(1));
-        self.times
-            .get(bucket(nanoseconds))
-            .into_iter()
-            .for_each(|count| count.add(1));
-        self.nanoseconds.add(nanoseconds);
-    }
-
-    /// The same where several threads write.
-    pub(crate) fn answer_shared(&self, message: &[u8], time: Duration) {
-        let nanoseconds = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
-        self.answers
-            .get(rcode(message))
-            .into_iter()
-            .for_each(|count| count.add_shared(1));
-        self.times
-            .get(bucket(nanoseconds))
-            .into_iter()
-            .for_each(|count| count.add_shared(1));
-        self.nanoseconds.add_shared(nanoseconds);
+        if let Some(count) = self.times.get(bucket(nanoseconds)) {
+            add(count, 1);
+        }
+        add(&self.nanoseconds, nanoseconds);
     }
 
     fn answered(&self) -> u64 {
@@ -237,61 +207,34 @@ impl Counters {
     }
 
     fn show(self: &Arc<Self>, metrics: &Metrics) {
-        for (name, help, figure) in [
-            ("dns_queries", "Messages received", Figure::Received),
-            ("dns_questions", "Questions, by type", Figure::Questions),
-            ("dns_answers", "Answers sent, by RCODE", Figure::Answers),
-            (
-                "dns_stale_answers",
-                "Answers older than what the leader may know",
-                Figure::Stale,
-            ),
-            (
-                "dns_partial_answers",
-                "Answers that leave instances out",
-                Figure::Partial,
-            ),
-            (
-                "dns_shed",
-                "Queries not answered: they had waited too long",
-                Figure::Shed,
-            ),
-            (
-                "dns_dropped",
-                "Messages that are no queries",
-                Figure::Dropped,
-            ),
-            (
-                "dns_send_errors",
-                "Answers the system refused to send",
-                Figure::Refused,
-            ),
-            ("dns_slow", "Queries handed to the slow path", Figure::Slow),
-            (
-                "dns_panics",
-                "Queries dropped because answering them panicked: a bug",
-                Figure::Panics,
-            ),
-            (
-                "dns_kernel_drops",
-                "Datagrams the kernel dropped",
-                Figure::KernelDrops,
-            ),
-            (
-                "dns_query_seconds",
-                "Time from receive to send",
-                Figure::Times,
-            ),
-        ] {
-            metrics.register(
-                name,
-                help,
-                SumMetric {
-                    counters: Arc::clone(self),
-                    figure,
-                },
-            );
-        }
+        let show = |name, help, figure| {
+            let counters = Arc::clone(self);
+            metrics.register(name, help, SumMetric { counters, figure });
+        };
+        let help = "Messages received";
+        show("dns_queries", help, Figure::Sum(|row| &row.received));
+        let help = "Questions, by type";
+        show("dns_questions", help, Figure::Questions);
+        let help = "Answers sent, by RCODE";
+        show("dns_answers", help, Figure::Answers);
+        let help = "Answers older than what the leader may know";
+        show("dns_stale_answers", help, Figure::Sum(|row| &row.stale));
+        let help = "Answers that leave instances out";
+        show("dns_partial_answers", help, Figure::Sum(|row| &row.partial));
+        let help = "Queries not answered: they had waited too long";
+        show("dns_shed", help, Figure::Sum(|row| &row.shed));
+        let help = "Messages that are no queries";
+        show("dns_dropped", help, Figure::Sum(|row| &row.dropped));
+        let help = "Answers the system refused to send";
+        show("dns_send_errors", help, Figure::Sum(|row| &row.refused));
+        let help = "Queries handed to the slow path";
+        show("dns_slow", help, Figure::Sum(|row| &row.slow));
+        let help = "Queries dropped because answering them panicked: a bug";
+        show("dns_panics", help, Figure::Sum(|row| &row.panics));
+        let help = "Datagrams the kernel dropped";
+        show("dns_kernel_drops", help, Figure::KernelDrops);
+        let help = "Time from receive to send";
+        show("dns_query_seconds", help, Figure::Times);
     }
 
     /// The row of one worker.
@@ -315,54 +258,37 @@ impl Counters {
         }
     }
 
-    fn rows(&self, transport: Transport) -> impl Iterator<Item = &Row> {
-        let udp = transport == Transport::Udp;
-        let workers = self.workers.iter().chain([&self.slow]);
-        workers
-            .filter(move |_| udp)
-            .chain([&self.tcp].into_iter().filter(move |_| !udp))
-    }
-
     fn sum(&self, transport: Transport, pick: impl Fn(&Row) -> u64) -> u64 {
-        self.rows(transport).map(pick).sum()
+        match transport {
+            Transport::Udp => self.workers.iter().chain([&self.slow]).map(pick).sum(),
+            Transport::Tcp => pick(&self.tcp),
+        }
     }
 }
 
 /// One metric of the engine.
 #[derive(Clone, Copy, Debug)]
 enum Figure {
-    Received,
+    /// One count of each row, by transport.
+    Sum(fn(&Row) -> &Count),
     Questions,
     Answers,
-    Stale,
-    Partial,
-    Shed,
-    Dropped,
-    Refused,
-    Slow,
-    Panics,
     KernelDrops,
     Times,
 }
 
 /// Adds the rows up when the metric is asked for.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 struct SumMetric {
     counters: Arc<Counters>,
     figure: Figure,
 }
 
-impl fmt::Debug for SumMetric {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.figure.fmt(formatter)
-    }
-}
-
 impl SumMetric {
-    fn each(&self, mut encoder: MetricEncoder<'_>, pick: fn(&Row) -> u64) -> fmt::Result {
+    fn each(&self, mut encoder: MetricEncoder<'_>, pick: fn(&Row) -> &Count) -> fmt::Result {
         for transport in [Transport::Udp, Transport::Tcp] {
             let labels = [("transport", transport.to_string())];
-            let value = self.counters.sum(transport, pick);
+            let value = self.counters.sum(transport, |row| pick(row).get());
             encoder
                 .encode_family(&labels)?
                 .encode_counter::<NoLabelSet, u64, u64>(&value, None)?;
@@ -398,20 +324,10 @@ impl SumMetric {
         for transport in [Transport::Udp, Transport::Tcp] {
             let labels = [("transport", transport.to_string())];
             let total = |pick: &dyn Fn(&Row) -> u64| self.counters.sum(transport, pick);
-            let buckets: Vec<(f64, u64)> = (0..BUCKETS)
-                .map(|bucket| {
-                    let last = bucket == BUCKETS - 1;
-                    let bound = if last {
-                        f64::MAX
-                    } else {
-                        (1_u64 << bucket) as f64 / 1e6
-                    };
-                    (
-                        bound,
-                        total(&|row| row.times.get(bucket).map_or(0, Count::get)),
-                    )
-                })
-                .collect();
+            let bounds = (0..BUCKETS - 1).map(|bucket| (1_u64 << bucket) as f64 / 1e6);
+            let counts =
+                (0..BUCKETS).map(|at| total(&|row| row.times.get(at).map_or(0, Count::get)));
+            let buckets: Vec<(f64, u64)> = bounds.chain([f64::MAX]).zip(counts).collect();
             let seconds = total(&|row| row.nanoseconds.get()) as f64 / 1e9;
             let count = buckets.iter().map(|(_, count)| count).sum();
             encoder
@@ -425,7 +341,6 @@ impl SumMetric {
 impl EncodeMetric for SumMetric {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
         match self.figure {
-            Figure::Received => self.each(encoder, |row| row.received.get()),
             Figure::Questions => {
                 let name = |kind: usize| TYPES.get(kind).copied().unwrap_or_default().to_owned();
                 self.kinds(encoder, "type", name, |row| &row.questions)
@@ -436,13 +351,7 @@ impl EncodeMetric for SumMetric {
                 |kind| kind.to_string(),
                 |row| &row.answers,
             ),
-            Figure::Stale => self.each(encoder, |row| row.stale.get()),
-            Figure::Partial => self.each(encoder, |row| row.partial.get()),
-            Figure::Shed => self.each(encoder, |row| row.shed.get()),
-            Figure::Dropped => self.each(encoder, |row| row.dropped.get()),
-            Figure::Refused => self.each(encoder, |row| row.refused.get()),
-            Figure::Slow => self.each(encoder, |row| row.slow.get()),
-            Figure::Panics => self.each(encoder, |row| row.panics.get()),
+            Figure::Sum(pick) => self.each(encoder, pick),
             Figure::Times => self.times(encoder),
             Figure::KernelDrops => {
                 let drops = socket::kernel_drops(&self.counters.sockets);
@@ -471,21 +380,27 @@ mod tests {
         for worker in 0..2 {
             let row = counters.worker(worker).unwrap();
             row.received.add(5);
-            row.answer(&nxdomain, Duration::from_micros(3));
-            row.asked(QuerySummary {
-                qtype: Some(rtype::SRV),
-                stale: true,
-                partial: true,
-            });
-            row.asked(QuerySummary {
-                qtype: Some(65_280),
-                ..QuerySummary::default()
-            });
-            row.asked(QuerySummary::default());
+            row.answer(&nxdomain, Duration::from_micros(3), Count::add);
+            row.asked(
+                QuerySummary {
+                    qtype: Some(rtype::SRV),
+                    stale: true,
+                    partial: true,
+                },
+                Count::add,
+            );
+            row.asked(
+                QuerySummary {
+                    qtype: Some(65_280),
+                    ..QuerySummary::default()
+                },
+                Count::add,
+            );
+            row.asked(QuerySummary::default(), Count::add);
         }
         counters
             .tcp
-            .answer_shared(&nxdomain, Duration::from_secs(9));
+            .answer(&nxdomain, Duration::from_secs(9), Count::add_shared);
         let text = metrics.text();
         for line in [
             "herald_dns_queries_total{transport=\"udp\"} 10",

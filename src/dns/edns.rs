@@ -4,7 +4,7 @@
 use crate::types::ShortText;
 
 /// Option code of the client subnet (RFC 7871 §6).
-const OPTION_SUBNET: u16 = 8;
+pub(super) const OPTION_SUBNET: u16 = 8;
 /// Longest client subnet option: its head and an IPv6 address.
 const SUBNET_OCTETS_MAX: usize = 4 + 16;
 /// Longest text of an extended error, in octets; longer texts are cut.
@@ -100,39 +100,21 @@ impl Subnet {
     pub(super) fn octets(&self) -> &[u8] {
         self.data.get(..self.length).unwrap_or_default()
     }
-
-    /// The option's code.
-    pub(super) const fn code() -> u16 {
-        OPTION_SUBNET
-    }
 }
 
 /// INFO-CODE of an extended error (RFC 8914 §4).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Code {
-    /// 0: see the text.
-    Other,
-    /// 3: the answer may be older than the leader's.
-    StaleAnswer,
-    /// 14: no state is loaded yet.
-    NotReady,
-    /// 19: as `StaleAnswer`, on NXDOMAIN.
-    StaleNxdomain,
-    /// 22: nobody who knows can be reached.
-    NoReachableAuthority,
-}
-
-impl Code {
-    /// The number on the wire.
-    pub(super) fn number(self) -> u16 {
-        match self {
-            Self::Other => 0,
-            Self::StaleAnswer => 3,
-            Self::NotReady => 14,
-            Self::StaleNxdomain => 19,
-            Self::NoReachableAuthority => 22,
-        }
-    }
+    /// See the text.
+    Other = 0,
+    /// The answer may be older than the leader's.
+    StaleAnswer = 3,
+    /// No state is loaded yet.
+    NotReady = 14,
+    /// As `StaleAnswer`, on NXDOMAIN.
+    StaleNxdomain = 19,
+    /// Nobody who knows can be reached.
+    NoReachableAuthority = 22,
 }
 
 /// EXTRA-TEXT of an extended error, for people.

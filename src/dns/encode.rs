@@ -10,10 +10,9 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::compress::{NameParts, Place, WholeName};
-use super::edns::{Code, Edns, Subnet, Text};
+use super::edns::{Code, Edns, OPTION_SUBNET, Text};
 use super::message::{Message, Section, Unwritten};
 use super::question::{CLASS_IN, HEADER_OCTETS, TYPE_OPT};
-use super::settings::{Settings, Zone};
 
 /// Option code of an extended error (RFC 8914 §2).
 const OPTION_ERROR: u16 = 15;
@@ -46,34 +45,19 @@ pub(super) mod rtype {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rcode {
     /// No error.
-    NoError,
+    NoError = 0,
     /// The query is against the format.
-    FormErr,
+    FormErr = 1,
     /// It cannot be answered now.
-    ServFail,
+    ServFail = 2,
     /// The name does not exist.
-    NxDomain,
+    NxDomain = 3,
     /// Not built.
-    NotImp,
+    NotImp = 4,
     /// Not answered here.
-    Refused,
+    Refused = 5,
     /// EDNS version above herald's.
-    BadVers,
-}
-
-impl Rcode {
-    /// The four bits in the header and the eight in OPT.
-    fn bits(self) -> (u8, u8) {
-        match self {
-            Self::NoError => (0, 0),
-            Self::FormErr => (1, 0),
-            Self::ServFail => (2, 0),
-            Self::NxDomain => (3, 0),
-            Self::NotImp => (4, 0),
-            Self::Refused => (5, 0),
-            Self::BadVers => (0, 1),
-        }
-    }
+    BadVers = 16,
 }
 
 /// What the header and the OPT record of an answer say.
@@ -218,7 +202,8 @@ impl Message<'_> {
         edns: Option<&Edns>,
         errors: &[Option<(Code, Option<Text>)>],
     ) -> usize {
-        let (low, high) = conclusion.rcode.bits();
+        // Four bits go into the header, the others into the OPT record.
+        let (low, high) = (conclusion.rcode as u8 & 0x0f, conclusion.rcode as u8 >> 4);
         let [answers, authority, mut additional] = self.counts;
         if let Some(edns) = edns {
             self.end = self.buffer.len().min(self.end + edns.octets());
@@ -256,10 +241,10 @@ impl Message<'_> {
         self.put(&[0, t0, t1, s0, s1, rcode, 0, 0, 0, 0, 0])?;
         let start = self.at;
         if let Some(subnet) = &edns.subnet {
-            self.option(Subnet::code(), &[], subnet.octets())?;
+            self.option(OPTION_SUBNET, &[], subnet.octets())?;
         }
         for (code, text) in errors.iter().flatten() {
-            let code = code.number().to_be_bytes();
+            let code = (*code as u16).to_be_bytes();
             let text = text.as_ref().map_or(&[][..], Text::octets);
             if self.option(OPTION_ERROR, &code, text).is_err() {
                 let _ = self.option(OPTION_ERROR, &code, &[]);

@@ -11,29 +11,21 @@ use crate::clock;
 const LEADING: i64 = i64::MAX;
 
 /// Written by whoever follows the leader, read by every DNS worker. Lock-free.
-#[derive(Debug)]
+#[derive(Debug, smart_default::SmartDefault)]
 pub struct Freshness {
     /// Set once a first state is in memory.
     loaded: SetOnce<()>,
     /// Milliseconds between `start` and the last word from a leader, or [`LEADING`].
+    #[default(AtomicI64::new(LEADING))]
     heard: AtomicI64,
+    #[default(clock::monotonic())]
     start: Instant,
-}
-
-impl Default for Freshness {
-    fn default() -> Self {
-        Self::new()
-    }
 }
 
 impl Freshness {
     /// No state is loaded yet; this server counts as the leader until told otherwise.
     pub fn new() -> Self {
-        Self {
-            loaded: SetOnce::new(),
-            heard: AtomicI64::new(LEADING),
-            start: clock::monotonic(),
-        }
+        Self::default()
     }
 
     /// A state is loaded and this server leads, as a single server does once it has started.

@@ -4,15 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::behind::{LookupMiss, UpstreamFacts};
-
-/// How a query came.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Transport {
-    /// One datagram.
-    Udp,
-    /// One length-prefixed message of a connection (RFC 7766).
-    Tcp,
-}
+pub use crate::client::Transport;
 
 /// A query as received; its octets are the first `length` of the buffer.
 #[derive(Clone, Copy, Debug)]
@@ -55,23 +47,15 @@ pub trait Handler: Send + 'static {
     /// the longest possible answer (65,535 octets).
     fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply;
 
-    /// Answers like [`Handler::handle`] once there is nobody left to ask: the slow path calls it
-    /// for what no static zone covers. [`Reply::Slow`] is SERVFAIL then.
-    fn handle_alone(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply {
-        self.handle(received, buffer)
-    }
-
-    /// Answers like [`Handler::handle_alone`] while there is somebody left to ask, of whom all in
-    /// `known` was learned. [`Reply::Slow`] with something that [`Handler::lacks`] leaves the query
-    /// whole in the buffer.
+    /// Answers on the slow path, with the facts that the upstream has given so far. [`Reply::Slow`]
+    /// leaves the query whole in the buffer, and is SERVFAIL unless [`Handler::lacks`] names a miss.
     fn handle_knowing(
         &mut self,
         received: &ReceivedQuery,
         buffer: &mut [u8],
-        known: &UpstreamFacts,
+        _known: &UpstreamFacts,
     ) -> Reply {
-        let _ = known;
-        self.handle_alone(received, buffer)
+        self.handle(received, buffer)
     }
 
     /// What the answer to the query handled last lacked. By default nothing.

@@ -84,25 +84,17 @@ pub(super) fn labels(wire: &[u8]) -> impl Iterator<Item = &[u8]> {
 ///
 /// **Invariant**: `octets[..length]` is a whole name in wire format, and `starts[..labels]` are the
 /// positions of its length octets in ascending order.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, smart_default::SmartDefault)]
 pub(super) struct Name {
+    #[default([0; 256])]
     octets: [u8; 256],
+    #[default(1)]
     length: usize,
+    #[default([0; 128])]
     starts: [u8; 128],
     labels: usize,
+    #[default(true)]
     is_lower: bool,
-}
-
-impl Default for Name {
-    fn default() -> Self {
-        Self {
-            octets: [0; 256],
-            length: 1,
-            starts: [0; 128],
-            labels: 0,
-            is_lower: true,
-        }
-    }
 }
 
 impl Name {
@@ -219,19 +211,11 @@ impl Name {
 
 /// Labels joined with dots, as the catalog keys its names. Owns the octets where there are several
 /// labels, so that none is allocated.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, smart_default::SmartDefault)]
 pub(super) struct DottedName {
+    #[default([0; 256])]
     octets: [u8; 256],
     length: usize,
-}
-
-impl Default for DottedName {
-    fn default() -> Self {
-        Self {
-            octets: [0; 256],
-            length: 0,
-        }
-    }
 }
 
 impl DottedName {

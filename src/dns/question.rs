@@ -83,15 +83,11 @@ pub(super) fn decode(buffer: &mut [u8], length: usize, asked: &mut QuestionBuffe
     }
     match question(buffer, length, name) {
         None => Packet::Malformed,
-        Some(Question { end, .. }) if end > length && header.has_records() => Packet::Malformed,
+        Some(Query { end, .. }) if end > length && header.has_records() => Packet::Malformed,
         Some(question) => {
             let mut records = Records::new(buffer, length, question.end, edns);
             match records.walk(&header) {
-                Some(()) => Packet::Query(Query {
-                    qtype: question.qtype,
-                    class: question.class,
-                    end: question.end,
-                }),
+                Some(()) => Packet::Query(question),
                 None => Packet::Malformed,
             }
         }
@@ -122,15 +118,9 @@ impl Header {
     }
 }
 
-struct Question {
-    qtype: u16,
-    class: u16,
-    end: usize,
-}
-
 /// Reads the question and, where the packet ends inside it, completes it with type 0 and class IN,
 /// as the reference reads it. A compressed name is none: nothing stands before it to point to.
-fn question(buffer: &mut [u8], length: usize, name: &mut Name) -> Option<Question> {
+fn question(buffer: &mut [u8], length: usize, name: &mut Name) -> Option<Query> {
     let octets = name.read(buffer.get(HEADER_OCTETS..length)?)?;
     let tail = HEADER_OCTETS + octets;
     let end = tail + QUESTION_TAIL_OCTETS;
@@ -146,7 +136,7 @@ fn question(buffer: &mut [u8], length: usize, name: &mut Name) -> Option<Questio
         _ => return None,
     }
     let [type0, type1, class0, class1] = *buffer.get(tail..end)?.first_chunk()?;
-    Some(Question {
+    Some(Query {
         qtype: u16::from_be_bytes([type0, type1]),
         class: u16::from_be_bytes([class0, class1]),
         end,

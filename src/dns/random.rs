@@ -1,11 +1,11 @@
-//! The random generator of one worker: xoshiro256++ (Blackman and Vigna, 2019). Its numbers spread
-//! load; nothing secret hangs on them.
+//! The random generator of one worker. Its numbers spread load; nothing secret hangs on them.
+
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
 
 /// A generator; never shared, so that drawing takes neither lock nor atomic.
 #[derive(Clone, Debug)]
-pub(super) struct Random {
-    state: [u64; 4],
-}
+pub(super) struct Random(SmallRng);
 
 impl Random {
     /// A generator with a seed of its own.
@@ -15,32 +15,12 @@ impl Random {
 
     /// The generator of a seed, for tests.
     pub(super) fn from_seed(seed: u64) -> Self {
-        // SplitMix64 spreads the seed, as the authors advise; the state is never all zero.
-        let mut at = seed;
-        let mut next = || {
-            at = at.wrapping_add(0x9e37_79b9_7f4a_7c15);
-            let mut mixed = at;
-            mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-            mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-            mixed ^ (mixed >> 31)
-        };
-        Self {
-            state: [next(), next(), next(), next()],
-        }
+        Self(SmallRng::seed_from_u64(seed))
     }
 
     /// 64 random bits.
     pub(super) fn next(&mut self) -> u64 {
-        let [s0, s1, s2, s3] = &mut self.state;
-        let drawn = s0.wrapping_add(*s3).rotate_left(23).wrapping_add(*s0);
-        let shifted = *s1 << 17;
-        *s2 ^= *s0;
-        *s3 ^= *s1;
-        *s1 ^= *s2;
-        *s0 ^= *s3;
-        *s2 ^= shifted;
-        *s3 = s3.rotate_left(45);
-        drawn
+        self.0.next_u64()
     }
 
     /// A number below `end`; 0 if `end` is 0. The bias is below `end` / 2^64.

@@ -3,7 +3,6 @@
 //! **Invariant**: a worker looks at what others have told only now and then, and never waits.
 
 use std::collections::hash_map::DefaultHasher;
-use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,21 +27,14 @@ const LOOK_EVERY: u32 = 64;
 const FIRST_LOOKS: u32 = 1024;
 
 /// Which services the log has told of in the last hour, for all workers of an agent.
-#[derive(Debug)]
+#[derive(Debug, smart_default::SmartDefault)]
 pub struct Reminders {
+    #[default(clock::monotonic())]
     started: std::time::Instant,
     /// Half a hash of the service's name, and the second after the start at which it was told of,
     /// counted from 1.
+    #[default((0..PLACES).map(|_| AtomicU64::new(0)).collect())]
     told: Box<[AtomicU64]>,
-}
-
-impl Default for Reminders {
-    fn default() -> Self {
-        Self {
-            started: clock::monotonic(),
-            told: (0..PLACES).map(|_| AtomicU64::new(0)).collect(),
-        }
-    }
 }
 
 impl Reminders {

@@ -69,10 +69,10 @@ fn put(
     message: &mut Message<'_>,
     owner: &AddressOwner,
 ) -> Result<Place, Unwritten> {
-    let mut wire = Labels::default();
+    let mut wire = [0; 256];
     let target = match owner {
-        AddressOwner::Node(name) => wire.read(name.as_str()).map(NameParts::Node),
-        AddressOwner::Service(name) => wire.read(name.as_str()).map(NameParts::Service),
+        AddressOwner::Node(name) => labels(name.as_str(), &mut wire).map(NameParts::Node),
+        AddressOwner::Service(name) => labels(name.as_str(), &mut wire).map(NameParts::Service),
     };
     let target = target.ok_or(Unwritten::Unencodable)?;
     let ttl = context.settings.node_ttl;
@@ -85,33 +85,21 @@ fn put(
     )
 }
 
-/// Labels of a dotted name in wire format, without a root.
-struct Labels {
-    octets: [u8; 256],
-}
-
-impl Default for Labels {
-    fn default() -> Self {
-        Self { octets: [0; 256] }
-    }
-}
-
-impl Labels {
-    fn read(&mut self, text: &str) -> Option<&[u8]> {
-        let mut at = 0;
-        for label in text.split('.') {
-            let end = at + 1 + label.len();
-            let length = u8::try_from(label.len()).ok()?;
-            if !(1..=LABEL_OCTETS_MAX).contains(&label.len()) {
-                return None;
-            }
-            let (first, rest) = self.octets.get_mut(at..end)?.split_first_mut()?;
-            *first = length;
-            rest.copy_from_slice(label.as_bytes());
-            at = end;
+/// Writes the labels of a dotted name into `wire`, without a root.
+fn labels<'w>(text: &str, wire: &'w mut [u8]) -> Option<&'w [u8]> {
+    let mut at = 0;
+    for label in text.split('.') {
+        let end = at + 1 + label.len();
+        let length = u8::try_from(label.len()).ok()?;
+        if !(1..=LABEL_OCTETS_MAX).contains(&label.len()) {
+            return None;
         }
-        self.octets.get(..at)
+        let (first, rest) = wire.get_mut(at..end)?.split_first_mut()?;
+        *first = length;
+        rest.copy_from_slice(label.as_bytes());
+        at = end;
     }
+    wire.get(..at)
 }
 
 /// What a name below `arpa.` denotes.

@@ -8,15 +8,19 @@
 //! one for datagrams. A query is shed only while a queue stands; one that is late alone is answered.
 
 use std::io;
+use std::os::fd::AsFd;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+
 use super::batch::{Batch, Link, Slot, Wait};
 use super::config::Config;
-use super::counters::{Counters, Row};
+use super::counters::{Count, Counters, Row};
 use super::handler::{Handler, Handlers, ReceivedQuery, Reply, Transport};
+use super::question::HEADER_OCTETS;
 use super::queue::Queue;
 use super::slow::{Return, Slow};
 use super::socket::{Datagrams, WAIT_MAX};
@@ -28,9 +32,6 @@ const TURN: usize = 16;
 
 /// Nobody waits for so long: a query that seems to was stamped before somebody set the clock.
 const WAIT_BELIEVED: Duration = Duration::from_secs(600);
-
-/// A header, the least that is a query (RFC 1035 §4.1.1).
-const HEADER_OCTETS: usize = 12;
 
 /// What a worker needs.
 pub(crate) struct Worker<H> {
@@ -103,7 +104,9 @@ impl<H: Handler> Worker<H> {
         };
         let mut lanes: Vec<Lane<L>> = self.sockets.iter().map(lane).collect();
         let mut batch = Batch::new();
-        let mut ready = readiness::Ready::new(&self.sockets);
+        let fds = self.sockets.iter().map(|socket| socket.socket().as_fd());
+        let mut ready: Vec<_> = fds.map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
+        let limit = PollTimeout::try_from(WAIT_MAX).unwrap_or(PollTimeout::ZERO);
         // A single socket can block in the receive itself.
         let first = if lanes.len() == 1 {
             Wait::First
@@ -116,7 +119,8 @@ impl<H: Handler> Worker<H> {
                 idle &= desk.turn(lane, &mut batch, first) == 0;
             }
             if idle && first == Wait::No {
-                ready.wait(WAIT_MAX);
+                // An error is a wait that was cut short.
+                let _ = poll(&mut ready, limit);
             }
         }
         desk.drain(&mut lanes, &mut batch);
@@ -166,7 +170,8 @@ impl<H: Handler> Desk<'_, H> {
         let end = clock::since_epoch();
         self.row.refused.add(lane.link.send(batch));
         for (slot, octets) in batch.each().filter(|(slot, _)| slot.reply > 0) {
-            self.row.answer(octets, end.saturating_sub(slot.received));
+            self.row
+                .answer(octets, end.saturating_sub(slot.received), Count::add);
         }
         if let Some(octets) = verdict.resize
             && let Err(error) = lane.socket.resize(octets)
@@ -228,7 +233,7 @@ impl<H: Handler> Desk<'_, H> {
             source: slot.source,
         };
         let reply = self.handler.handle(&received, buffer);
-        self.row.asked(self.handler.asked());
+        self.row.asked(self.handler.asked(), Count::add);
         match reply {
             Reply::Send(octets) => octets,
             Reply::Drop => {
@@ -237,8 +242,7 @@ impl<H: Handler> Desk<'_, H> {
             }
             Reply::Slow => {
                 self.row.slow.add(1);
-                let local = slot.local;
-                let to = Return::Datagram { socket, local };
+                let to = || Return::Datagram(Arc::clone(socket), slot.local);
                 self.slow.hand_over(&received, buffer, to)
             }
         }
@@ -262,57 +266,4 @@ fn count(length: usize) -> u64 {
 fn is_empty(error: &io::Error) -> bool {
     use io::ErrorKind::{Interrupted, TimedOut, WouldBlock};
     matches!(error.kind(), WouldBlock | TimedOut | Interrupted)
-}
-
-#[cfg(unix)]
-mod readiness {
-    //! Waits for the first of several sockets.
-
-    use std::os::fd::AsFd;
-    use std::sync::Arc;
-    use std::time::Duration;
-
-    use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-
-    use super::Datagrams;
-
-    pub(super) struct Ready<'a>(Vec<PollFd<'a>>);
-
-    impl<'a> Ready<'a> {
-        pub(super) fn new(sockets: &'a [Arc<Datagrams>]) -> Self {
-            let watch = |socket: &'a Arc<Datagrams>| {
-                PollFd::new(socket.socket().as_fd(), PollFlags::POLLIN)
-            };
-            Self(sockets.iter().map(watch).collect())
-        }
-
-        /// Returns at the latest after `limit`; an error is a wait that was cut short.
-        pub(super) fn wait(&mut self, limit: Duration) {
-            let limit = PollTimeout::try_from(limit).unwrap_or(PollTimeout::ZERO);
-            let _ = poll(&mut self.0, limit);
-        }
-    }
-}
-
-#[cfg(not(unix))]
-mod readiness {
-    //! Waits for the first of several sockets, where nothing better is known: a short sleep.
-
-    use std::marker::PhantomData;
-    use std::sync::Arc;
-    use std::time::Duration;
-
-    use super::Datagrams;
-
-    pub(super) struct Ready<'a>(PhantomData<&'a ()>);
-
-    impl<'a> Ready<'a> {
-        pub(super) fn new(_: &'a [Arc<Datagrams>]) -> Self {
-            Self(PhantomData)
-        }
-
-        pub(super) fn wait(&mut self, limit: Duration) {
-            std::thread::sleep(limit.min(Duration::from_millis(1)));
-        }
-    }
 }

@@ -12,17 +12,17 @@
 //! **Invariant**: a query that is taken gets a reply within the deadline, if only SERVFAIL; one
 //! that is not taken gets SERVFAIL at once, or nothing before there is a first state.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, oneshot};
 
-use super::behind::{Upstream, UpstreamError, UpstreamFacts};
+use super::behind::{Upstream, UpstreamFacts};
 use super::config::SlowLimits;
-use super::counters::Counters;
+use super::counters::{Count, Counters};
 use super::desk::Memory;
+use super::edns::Code;
 use super::freshness::Freshness;
 use super::handler::{ReceivedQuery, Transport};
 use super::options::Options;
@@ -31,11 +31,6 @@ use super::socket::{Datagrams, Local};
 use super::static_zones::{Answer, StaticZones};
 use crate::clock;
 use crate::task::Tasks;
-
-/// Extended error *Not Ready* (RFC 8914 §4.15).
-const NOT_READY: u16 = 14;
-/// Extended error *No Reachable Authority* (RFC 8914 §4.23).
-const NO_REACHABLE_AUTHORITY: u16 = 22;
 
 /// The door to the slow path; clones lead to the same pool.
 #[derive(Clone, Debug)]
@@ -48,14 +43,9 @@ pub(crate) struct Slow {
 
 /// Where an answer goes.
 #[derive(Debug)]
-pub(crate) enum Return<'a> {
+pub(crate) enum Return {
     /// Back through the socket that the query came from, from the address that was asked.
-    Datagram {
-        /// That socket.
-        socket: &'a Arc<Datagrams>,
-        /// That address, on a wildcard socket.
-        local: Option<Local>,
-    },
+    Datagram(Arc<Datagrams>, Option<Local>),
     /// To the task of the connection.
     Connection(oneshot::Sender<Vec<u8>>),
 }
@@ -64,19 +54,11 @@ pub(crate) enum Return<'a> {
 #[derive(Debug)]
 struct Job {
     query: Vec<u8>,
-    source: SocketAddr,
-    transport: Transport,
-    origin: Origin,
+    received: ReceivedQuery,
+    to: Return,
     since: tokio::time::Instant,
     /// Held until the query is answered: what bounds the pool.
     _room: OwnedSemaphorePermit,
-}
-
-/// [`Return`], owned.
-#[derive(Debug)]
-enum Origin {
-    Datagram(Arc<Datagrams>, Option<Local>),
-    Connection(oneshot::Sender<Vec<u8>>),
 }
 
 /// Whom the slow path asks.
@@ -150,33 +132,24 @@ impl Slow {
         &self,
         received: &ReceivedQuery,
         buffer: &mut [u8],
-        to: Return<'_>,
+        to: impl FnOnce() -> Return,
     ) -> usize {
         let query = buffer.get(..received.length).unwrap_or_default();
-        if self.take(received, query, to).is_some() {
+        let job = Arc::clone(&self.room).try_acquire_owned().map(|room| Job {
+            query: query.to_vec(),
+            received: *received,
+            to: to(),
+            since: clock::now(),
+            _room: room,
+        });
+        if job.is_ok_and(|job| self.jobs.try_send(job).is_ok()) {
             return 0;
         }
         self.counters.slow_full.inc();
         if !self.freshness.is_loaded() {
             return 0;
         }
-        fail(buffer, received.length, NO_REACHABLE_AUTHORITY)
-    }
-
-    fn take(&self, received: &ReceivedQuery, query: &[u8], to: Return<'_>) -> Option<()> {
-        let room = Arc::clone(&self.room).try_acquire_owned().ok()?;
-        let job = Job {
-            query: query.to_vec(),
-            source: received.source,
-            transport: received.transport,
-            origin: match to {
-                Return::Datagram { socket, local } => Origin::Datagram(Arc::clone(socket), local),
-                Return::Connection(sender) => Origin::Connection(sender),
-            },
-            since: clock::now(),
-            _room: room,
-        };
-        self.jobs.try_send(job).ok()
+        fail(buffer, received.length, Code::NoReachableAuthority)
     }
 }
 
@@ -192,36 +165,31 @@ impl Pool {
     async fn work(&self, job: Job) {
         let deadline = job.since + self.deadline;
         let answer = tokio::time::timeout_at(deadline, self.ask(&job)).await;
-        let answer = answer.unwrap_or(Err(UpstreamError::Failed));
+        let answer = answer.unwrap_or(Err(Code::NoReachableAuthority));
         let answer = answer.unwrap_or_else(|unanswered| {
             self.counters.slow_late.inc();
-            failure(&job.query, unanswered.code())
+            failure(&job.query, unanswered)
         });
-        match job.origin {
+        match job.to {
             // A connection that has gone needs no answer.
-            Origin::Connection(sender) => drop(sender.send(answer)),
-            Origin::Datagram(socket, local) => {
+            Return::Connection(sender) => drop(sender.send(answer)),
+            Return::Datagram(socket, local) => {
                 let row = &self.counters.slow;
-                match socket.send(&answer, job.source, local) {
-                    Ok(_) => row.answer_shared(&answer, clock::now() - job.since),
+                match socket.send(&answer, job.received.source, local) {
+                    Ok(_) => row.answer(&answer, clock::now() - job.since, Count::add_shared),
                     Err(_) => row.refused.add_shared(1),
                 }
             }
         }
     }
 
-    async fn ask(&self, job: &Job) -> Result<Vec<u8>, UpstreamError> {
-        let received = ReceivedQuery {
-            length: job.query.len(),
-            transport: job.transport,
-            source: job.source,
-        };
+    async fn ask(&self, job: &Job) -> Result<Vec<u8>, Code> {
         let working = self.working().await?;
         let settings = self.help.settings.load_full();
         let zones = &self.help.zones;
-        match zones.answer(&job.query, &received, &settings).await {
+        match zones.answer(&job.query, &job.received, &settings).await {
             Answer::Made(answer) => return Ok(answer),
-            Answer::Failed => return Err(UpstreamError::Failed),
+            Answer::Failed => return Err(Code::NoReachableAuthority),
             Answer::NotCovered => {}
         }
         // Something is left to answer from memory where nobody tells in time.
@@ -230,13 +198,13 @@ impl Pool {
         self.help.freshness.loaded_by(limit).await;
         let mut working = Some(self.working().await?);
         let attempt = |known: &UpstreamFacts| {
-            let answer = self.memory.answer(&job.query, &received, known);
+            let answer = self.memory.answer(&job.query, &job.received, known);
             // Who waits for others keeps nobody from working.
             working = None;
             answer
         };
         let (answer, asked) = self.help.behind.settle(limit, attempt).await?;
-        let row = match job.transport {
+        let row = match job.received.transport {
             Transport::Udp => &self.counters.slow,
             Transport::Tcp => &self.counters.tcp,
         };
@@ -244,24 +212,14 @@ impl Pool {
         Ok(answer)
     }
 
-    async fn working(&self) -> Result<SemaphorePermit<'_>, UpstreamError> {
+    async fn working(&self) -> Result<SemaphorePermit<'_>, Code> {
         let working = self.working.acquire().await;
-        working.map_err(|_| UpstreamError::Failed)
-    }
-}
-
-impl UpstreamError {
-    /// The extended error.
-    fn code(self) -> u16 {
-        match self {
-            Self::NotReady => NOT_READY,
-            Self::Failed => NO_REACHABLE_AUTHORITY,
-        }
+        working.map_err(|_| Code::NoReachableAuthority)
     }
 }
 
 /// SERVFAIL with an extended error for `query`.
-fn failure(query: &[u8], code: u16) -> Vec<u8> {
+fn failure(query: &[u8], code: Code) -> Vec<u8> {
     let mut answer = query.to_vec();
     // Room for the OPT record, which is longer than the shortest one of a query.
     answer.resize(query.len() + 32, 0);
@@ -272,7 +230,7 @@ fn failure(query: &[u8], code: u16) -> Vec<u8> {
 
 /// Overwrites the query in `buffer[..length]` with SERVFAIL and an extended error; the octets of the
 /// answer.
-fn fail(buffer: &mut [u8], length: usize, code: u16) -> usize {
+fn fail(buffer: &mut [u8], length: usize, code: Code) -> usize {
     let query = buffer.get(..length).unwrap_or_default();
     let question = question_end(query);
     let edns = question.is_some_and(|end| has_opt(query, end));
@@ -284,7 +242,7 @@ fn fail(buffer: &mut [u8], length: usize, code: u16) -> usize {
     *flags = (*flags & 0x79) | 0x80;
     *rcode = (*rcode & 0x10) | 2;
     let opt: [u8; 17] = {
-        let [high, low] = code.to_be_bytes();
+        let [high, low] = (code as u16).to_be_bytes();
         // Root, type 41, 1,232 octets, no flags, one option of two octets (RFC 6891 §6.1.2,
         // RFC 8914 §2).
         [

@@ -9,16 +9,14 @@
 //! A UDP socket that was handed over is read by all workers, so that none of what waits in it when
 //! the agent stops is lost: the next agent finds it there.
 
-use std::fmt;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-use socket2::{Domain, Protocol, Socket, Type};
+use socket2::{Domain, Socket, Type};
 
 use super::config::Config;
-use super::handler::Transport;
 
 /// A worker blocks in the kernel no longer than this before it looks whether it shall stop.
 pub(crate) const WAIT_MAX: Duration = Duration::from_millis(100);
@@ -136,7 +134,7 @@ fn share_port(
 ) -> io::Result<Vec<Arc<Datagrams>>> {
     // A program that holds only the UDP port would share it silently: this bind, which does not
     // share, finds it.
-    udp(address, only_v6)?.bind(&address.into())?;
+    open(address, Type::DGRAM, only_v6)?.bind(&address.into())?;
     (0..workers)
         .map(|_| Datagrams::bind(address, only_v6, config).map(Arc::new))
         .collect()
@@ -149,14 +147,7 @@ fn stands_for_both(address: SocketAddr, config: &Config) -> bool {
 }
 
 fn listen(address: SocketAddr, only_v6: bool) -> io::Result<TcpListener> {
-    let socket = Socket::new(
-        Domain::for_address(address),
-        Type::STREAM,
-        Some(Protocol::TCP),
-    )?;
-    if address.is_ipv6() {
-        socket.set_only_v6(only_v6)?;
-    }
+    let socket = open(address, Type::STREAM, only_v6)?;
     // Lets a restarted agent bind while old connections linger in TIME_WAIT; it does not let two
     // listeners share the port.
     socket.set_reuse_address(true)?;
@@ -166,12 +157,8 @@ fn listen(address: SocketAddr, only_v6: bool) -> io::Result<TcpListener> {
     Ok(socket.into())
 }
 
-fn udp(address: SocketAddr, only_v6: bool) -> io::Result<Socket> {
-    let socket = Socket::new(
-        Domain::for_address(address),
-        Type::DGRAM,
-        Some(Protocol::UDP),
-    )?;
+fn open(address: SocketAddr, kind: Type, only_v6: bool) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(address), kind, None)?;
     if address.is_ipv6() {
         socket.set_only_v6(only_v6)?;
     }
@@ -180,8 +167,7 @@ fn udp(address: SocketAddr, only_v6: bool) -> io::Result<Socket> {
 
 impl Datagrams {
     fn bind(address: SocketAddr, only_v6: bool, config: &Config) -> io::Result<Self> {
-        let socket = udp(address, only_v6)?;
-        #[cfg(unix)]
+        let socket = open(address, Type::DGRAM, only_v6)?;
         socket.set_reuse_port(true)?;
         // Every option stands before the bind, so that no datagram arrives without its control
         // messages.
@@ -274,15 +260,6 @@ fn drops_in(table: &str, inodes: &[u64]) -> u64 {
         }
     }
     sum
-}
-
-impl fmt::Display for Transport {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(match self {
-            Transport::Udp => "udp",
-            Transport::Tcp => "tcp",
-        })
-    }
 }
 
 impl Local {

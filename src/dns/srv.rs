@@ -13,7 +13,6 @@ use super::compress::{NameParts, Place, WholeName};
 use super::encode::rtype;
 use super::lookup::{Pool, ServiceMatch};
 use super::message::{Message, Section, Unwritten};
-use super::node;
 use super::partial::{self, Cut, Limit};
 use super::select::Kind;
 use super::tools::{Context, Glue, Tools};
@@ -174,25 +173,19 @@ fn target_below<'v>(
 /// follow behind, so that it never mistakes them for addresses of further records.
 fn put_addresses(message: &mut Message<'_>, glue: &[Glue], ttl: u32) -> Result<(), Unwritten> {
     let mut has_both = false;
-    for Glue {
-        target, addresses, ..
-    } in glue
-    {
-        let [v4, v6] = *addresses;
+    for glue in glue {
+        let [v4, v6] = glue.addresses;
         has_both |= v4.is_some() && v6.is_some();
         if let Some(ip) = v4.or(v6) {
-            message.address(Section::Additional, NameParts::Again(*target), ttl, ip)?;
+            message.address(Section::Additional, NameParts::Again(glue.target), ttl, ip)?;
         }
     }
     if !has_both {
         return Ok(());
     }
-    for Glue {
-        target, addresses, ..
-    } in glue
-    {
-        if let [Some(_), Some(ip)] = *addresses {
-            message.address(Section::Additional, NameParts::Again(*target), ttl, ip)?;
+    for glue in glue {
+        if let [Some(_), Some(ip)] = glue.addresses {
+            message.address(Section::Additional, NameParts::Again(glue.target), ttl, ip)?;
         }
     }
     Ok(())

@@ -7,7 +7,6 @@
 //! **Invariant**: what the parser cannot digest is refused before or while it parses; a bad file
 //! is an error at start and never a panic.
 
-use std::fmt;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -44,8 +43,9 @@ const EDNS_OCTETS: u16 = 1_232;
 const COMMON_OCTETS: usize = 512;
 
 /// The loaded zones. Clones share them.
-#[derive(Clone, Default)]
+#[derive(Clone, derive_more::Debug, Default)]
 pub struct StaticZones {
+    #[debug(skip)]
     catalog: Arc<Catalog>,
     origins: Vec<String>,
 }
@@ -114,16 +114,9 @@ impl StaticZones {
         let mut catalog = Catalog::new();
         let mut origins = Vec::new();
         for path in paths {
-            check(&path)
-                .map_err(unreadable(&path))?
-                .map_err(|reason| ZonesError::Bad {
-                    path: path.clone(),
-                    reason,
-                })?;
-            let (origin, zone) = parse(&path).map_err(|reason| ZonesError::Bad {
-                path: path.clone(),
-                reason,
-            })?;
+            let valid = validate(&path).map_err(unreadable(&path))?;
+            let parsed = valid.and_then(|()| parse(&path));
+            let (origin, zone) = parsed.map_err(|reason| ZonesError::Bad { path, reason })?;
             origins.push(origin.to_ascii());
             catalog.upsert(origin.into(), vec![Arc::new(zone)]);
         }
@@ -185,18 +178,9 @@ impl StaticZones {
     }
 }
 
-impl fmt::Debug for StaticZones {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter
-            .debug_tuple("StaticZones")
-            .field(&self.origins)
-            .finish()
-    }
-}
-
 /// Refuses what the parser cannot be trusted with: lines, and so tokens, of great length, and
 /// files that pull in others.
-fn check(path: &Path) -> io::Result<Result<(), String>> {
+fn validate(path: &Path) -> io::Result<Result<(), String>> {
     let octets = std::fs::metadata(path)?.len();
     if octets > FILE_OCTETS_MAX {
         return Ok(Err(format!(

@@ -86,9 +86,7 @@ impl Subject {
             },
         }
     }
-}
 
-impl Subject {
     /// Whether what is answered comes from the catalog. The zone itself does not: its SOA is always
     /// known.
     pub(super) fn needs_catalog(&self) -> bool {

@@ -20,9 +20,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::batch::OCTETS_MAX;
 use super::config::TcpLimits;
-use super::counters::Counters;
+use super::counters::{Count, Counters};
 use super::desk::Desks;
 use super::handler::{Handler, ReceivedQuery, Reply, Transport};
+use super::question::HEADER_OCTETS;
 use super::slow::{Return, Slow};
 use crate::clients::{Clients, Place};
 use crate::clock;
@@ -33,9 +34,6 @@ const FLUSH_OCTETS: usize = 16 * 1024;
 
 /// Octets read at a time; most queries fit many times over.
 const READ_OCTETS: usize = 2 * 1024;
-
-/// A header, the least that is a query (RFC 1035 §4.1.1).
-const HEADER_OCTETS: usize = 12;
 
 /// How long accepting rests after an error: descriptors are short, and others shall free some.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -219,7 +217,7 @@ impl<H: Handler> Connection<H> {
         let mut later = None;
         server.desks.with(query, |handler, buffer| {
             let reply = handler.handle(&received, buffer);
-            row.asked_shared(handler.asked());
+            row.asked(handler.asked(), Count::add_shared);
             let octets = match reply {
                 Reply::Send(octets) => octets,
                 Reply::Drop => {
@@ -230,7 +228,7 @@ impl<H: Handler> Connection<H> {
                     row.slow.add_shared(1);
                     let (sender, answer) = oneshot::channel();
                     later = Some(answer);
-                    let to = Return::Connection(sender);
+                    let to = || Return::Connection(sender);
                     server.slow.hand_over(&received, buffer, to)
                 }
             };
@@ -247,7 +245,7 @@ impl<H: Handler> Connection<H> {
         }
         let message = self.outgoing.get(before + 2..);
         message
-            .inspect(|message| row.answer_shared(message, clock::now() - start))
+            .inspect(|message| row.answer(message, clock::now() - start, Count::add_shared))
             .is_some()
     }
 

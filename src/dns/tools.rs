@@ -197,7 +197,7 @@ impl Tools {
         if self.memory == Memory::Outdated
             && !is_known(&self.known, |wanted| is_service(wanted, folded))
         {
-            self.miss(service_of(folded));
+            self.miss(parse(folded).map(ViewKey::Service));
             return None;
         }
         let dns = self.catalog.dns();
@@ -205,7 +205,7 @@ impl Tools {
             Some((dns.service(folded)?, settings.service_ttl(folded)))
         });
         if found.is_none() && self.memory != Memory::Whole {
-            self.miss(service_of(folded));
+            self.miss(parse(folded).map(ViewKey::Service));
         }
         found
     }
@@ -215,13 +215,13 @@ impl Tools {
         if self.memory == Memory::Outdated
             && !is_known(&self.known, |wanted| is_node(wanted, folded))
         {
-            self.miss(node_of(folded));
+            self.miss(parse(folded).map(ViewKey::Node));
             return None;
         }
         let dns = self.catalog.dns();
         let found = self.nodes.view(folded, || Some((dns.node(folded)?, 0)));
         if found.is_none() && self.memory != Memory::Whole {
-            self.miss(node_of(folded));
+            self.miss(parse(folded).map(ViewKey::Node));
         }
         found.map(|(view, _)| view)
     }
@@ -242,7 +242,7 @@ impl Tools {
         }
         let is_suffix = dns.is_node_suffix(folded);
         if self.memory != Memory::Whole {
-            let wanted = node_of(folded);
+            let wanted = parse(folded).map(ViewKey::Node);
             self.miss(wanted);
         }
         Err(is_suffix)
@@ -310,14 +310,6 @@ fn parse<N: FromStr>(folded: &[u8]) -> Option<N> {
 
 fn is_known(known: &[(ViewKey, Presence)], is_it: impl Fn(&ViewKey) -> bool) -> bool {
     known.iter().any(|(wanted, _)| is_it(wanted))
-}
-
-fn service_of(folded: &[u8]) -> Option<ViewKey> {
-    parse(folded).map(ViewKey::Service)
-}
-
-fn node_of(folded: &[u8]) -> Option<ViewKey> {
-    parse(folded).map(ViewKey::Node)
 }
 
 fn is_service(wanted: &ViewKey, folded: &[u8]) -> bool {

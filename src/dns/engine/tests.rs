@@ -15,10 +15,10 @@ use hickory_proto::rr::{Name, RData, RecordType};
 
 use super::*;
 use crate::clock;
-use crate::dns::StaticZones;
 use crate::dns::config::{SlowLimits, TcpLimits};
 use crate::dns::handler::{QuerySummary, ReceivedQuery, Reply, Transport};
 use crate::dns::static_zones::Answer;
+use crate::dns::{StaticZones, UpstreamFacts};
 
 /// Says yes to everything: the query comes back as a response.
 struct Identity;
@@ -41,7 +41,12 @@ impl Handler for Hand {
         Reply::Slow
     }
 
-    fn handle_alone(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply {
+    fn handle_knowing(
+        &mut self,
+        received: &ReceivedQuery,
+        buffer: &mut [u8],
+        _: &UpstreamFacts,
+    ) -> Reply {
         if received.length < 20 {
             return Reply::Slow;
         }
@@ -65,7 +70,12 @@ impl Handler for Stale {
         Reply::Slow
     }
 
-    fn handle_alone(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply {
+    fn handle_knowing(
+        &mut self,
+        received: &ReceivedQuery,
+        buffer: &mut [u8],
+        _: &UpstreamFacts,
+    ) -> Reply {
         self.0.stale = true;
         Identity.handle(received, buffer)
     }

@@ -11,6 +11,7 @@ use prometheus_client::metrics::counter::Counter;
 
 use crate::dns::{
     Freshness, Handler, Options, ReceivedQuery, Reply, Responder, Settings, Sources, Transport,
+    UpstreamFacts,
 };
 use crate::store::catalog::{Deregistration, Operation, Registration};
 use crate::store::{Command, Outcome, Writer, open_server};
@@ -379,7 +380,9 @@ impl World {
     pub(in crate::dns) fn ask_alone(&mut self, octets: &[u8]) -> Answer {
         self.buffer[..octets.len()].copy_from_slice(octets);
         let received = received(octets, Transport::Udp);
-        let reply = self.responder.handle_alone(&received, &mut self.buffer);
+        let reply =
+            self.responder
+                .handle_knowing(&received, &mut self.buffer, &UpstreamFacts::alone());
         let Reply::Send(length) = reply else {
             panic!("{reply:?}");
         };
