@@ -1,14 +1,14 @@
 //! `herald watch`: shows a view of the catalog once, or runs a program at each change of it.
 
-use std::process::{ExitStatus, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use serde_json::value::RawValue;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
-use super::connection::{Connection, ServerRead, with_query};
+use super::connection::{Connection, ServerRead, parameter, with_query};
 use super::interruption::Interruption;
 use super::text::escape;
 use super::{Exit, block_on, flags, print};
@@ -25,14 +25,18 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// How long a program that still runs may go on after the watch was interrupted.
 const PROGRAM_END: Duration = Duration::from_secs(5);
 
-/// Shows services, nodes or checks as JSON; or, if a program is given, runs it now and at each
-/// change with the JSON on its standard input and the index in `CONSUL_INDEX`.
+/// Shows services, nodes, checks or events as JSON; or, if a program is given, runs it now and at
+/// each change with the JSON on its standard input and the index in `CONSUL_INDEX`. The program gets
+/// each event once.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
     connection: Connection,
     #[command(flatten)]
     read: ServerRead,
+    /// Of events, only those with this name.
+    #[arg(long, value_name = "name")]
+    name: Option<String>,
     /// Of a service, only instances with all checks passing: true or false.
     #[arg(long, value_name = "boolean")]
     passingonly: Option<String>,
@@ -48,7 +52,7 @@ pub(super) struct Options {
     /// Of a service, only instances with this tag; may be repeated.
     #[arg(long, value_name = "tag")]
     tag: Vec<String>,
-    /// What to watch: services, service, nodes or checks.
+    /// What to watch: services, service, nodes, checks or event.
     #[arg(long = "type", value_name = "type")]
     kind: Option<String>,
     /// Program to run at each change, with its arguments.
@@ -72,6 +76,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
         path,
         index: 0,
         last: None,
+        of_events: options.kind.as_deref() == Some("event"),
     };
     let program = Program {
         words: options.program,
@@ -86,7 +91,7 @@ impl Options {
     fn path(&self) -> Result<String> {
         let mut parameters = self.read.parameters();
         let kind = self.kind.as_deref();
-        let kind = kind.context("-type is missing: services, service, nodes or checks")?;
+        let kind = kind.context("-type is missing: services, service, nodes, checks or event")?;
         self.refuse_foreign_flags(kind)?;
         let path = match kind {
             "services" => "/v1/catalog/services".to_owned(),
@@ -94,8 +99,7 @@ impl Options {
             "service" => {
                 let name = self.service.as_deref();
                 let name = name.context("-type=service needs -service")?;
-                let tags = self.tag.iter();
-                parameters.extend(tags.map(|tag| format!("tag={}", encode(tag))));
+                parameters.extend(parameter("tag", &self.tag));
                 if self.passing_only()? {
                     parameters.push("passing=1".to_owned());
                 }
@@ -109,8 +113,11 @@ impl Options {
             "key" | "keyprefix" => {
                 bail!("-type={kind} is not there yet: herald has no key/value store")
             }
-            "event" => bail!("-type=event is not there yet: /v1/event/list shows the events"),
-            _ => bail!("-type={kind}: expected services, service, nodes or checks"),
+            "event" => {
+                parameters.extend(parameter("name", self.name.as_slice()));
+                "/v1/event/list".to_owned()
+            }
+            _ => bail!("-type={kind}: expected services, service, nodes, checks or event"),
         };
         Ok(with_query(&path, &parameters))
     }
@@ -126,6 +133,7 @@ impl Options {
     fn refuse_foreign_flags(&self, kind: &str) -> Result<()> {
         let given = [
             ("-passingonly", self.passingonly.is_some(), &["service"][..]),
+            ("-name", self.name.is_some(), &["event"]),
             ("-service", self.service.is_some(), &["service", "checks"]),
             ("-state", self.state.is_some(), &["checks"]),
             ("-tag", !self.tag.is_empty(), &["service"]),
@@ -161,6 +169,8 @@ struct View {
     /// Index of the last answer; 0 before the first and after an index that went back.
     index: u64,
     last: Option<String>,
+    /// Whether it lists events. Their index is a hash of the newest id, and so in no order.
+    of_events: bool,
 }
 
 impl View {
@@ -181,13 +191,27 @@ impl View {
         let index = index.ok_or(ReadError::Index)?;
         let changed = index != self.index && self.last.as_deref() != Some(content.get());
         // An index that went back belongs to another history: begin again.
-        self.index = if index < self.index { 0 } else { index.max(1) };
+        let went_back = index < self.index && !self.of_events;
+        self.index = if went_back { 0 } else { index.max(1) };
         if !changed {
             return Ok(None);
         }
+        let news = match &self.last {
+            Some(last) if self.of_events => new_events(last, content.get())?,
+            _ => content.get().to_owned(),
+        };
         self.last = Some(content.get().to_owned());
-        Ok(Some((index, content.get().to_owned())))
+        Ok(Some((index, news)))
     }
+}
+
+/// The events of the JSON list `now` that are not in the list `before`. An event never changes and
+/// has an id of its own, so its text tells it from all others.
+fn new_events(before: &str, now: &str) -> serde_json::Result<String> {
+    let before: Vec<&RawValue> = serde_json::from_str(before)?;
+    let mut now: Vec<&RawValue> = serde_json::from_str(now)?;
+    now.retain(|event| before.iter().all(|seen| seen.get() != event.get()));
+    serde_json::to_string(&now)
 }
 
 /// Why a view could not be read. Reading again is safe.
@@ -197,6 +221,8 @@ enum ReadError {
     Request(#[from] RequestError),
     #[error("the answer has no X-Consul-Index")]
     Index,
+    #[error("the answer is no list of events: {0}")]
+    Events(#[from] serde_json::Error),
 }
 
 /// How long to pause after so many failures in a row.
@@ -283,7 +309,8 @@ impl Program {
                 return Ok(false);
             }
         };
-        check(status.context("Error executing handler")?)?;
+        let status = status.context("Error executing handler")?;
+        ensure!(status.success(), "Error executing handler: {status}");
         Ok(true)
     }
 
@@ -317,13 +344,6 @@ fn one_line(json: &str) -> String {
         .collect()
 }
 
-fn check(status: ExitStatus) -> Result<()> {
-    if !status.success() {
-        bail!("Error executing handler: {status}");
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -347,6 +367,8 @@ mod tests {
                 "-type service -service web -passingonly=false",
                 "/v1/health/service/web",
             ),
+            ("-type event", "/v1/event/list"),
+            ("-type event -name a/b", "/v1/event/list?name=a%2Fb"),
             ("-type checks", "/v1/health/state/any"),
             ("-type checks -state critical", "/v1/health/state/critical"),
             ("-type checks -service web", "/v1/health/checks/web"),
@@ -359,9 +381,12 @@ mod tests {
     fn what_cannot_be_watched_is_refused_with_the_reason() {
         for (line, part) in [
             ("", "-type is missing"),
-            ("-type x", "expected services, service, nodes or checks"),
+            (
+                "-type x",
+                "expected services, service, nodes, checks or event",
+            ),
             ("-type key", "no key/value store"),
-            ("-type event", "not there yet"),
+            ("-type nodes -name x", "only for event"),
             ("-type service", "needs -service"),
             (
                 "-type nodes -tag x",
@@ -384,6 +409,13 @@ mod tests {
     fn a_program_is_given_one_line() {
         let json = "{\n  \"a b\": [1,\n 2], \"c\\\\\": \"x \\\" y\"\n}";
         assert_eq!(one_line(json), "{\"a b\":[1,2],\"c\\\\\":\"x \\\" y\"}");
+    }
+
+    #[test]
+    fn events_that_were_seen_are_left_out() {
+        let new = |before| new_events(before, r#"[{"ID":"b"}, {"ID":"c"}]"#).unwrap();
+        assert_eq!(new("[]"), r#"[{"ID":"b"},{"ID":"c"}]"#);
+        assert_eq!(new(r#"[{"ID":"a"}, {"ID":"b"}]"#), r#"[{"ID":"c"}]"#);
     }
 
     #[test]

@@ -98,6 +98,46 @@ async fn a_program_is_run_now_and_at_each_change() {
 }
 
 #[tokio::test]
+async fn a_program_gets_each_event_once() {
+    // The index of events is in no order, and old events leave the list.
+    let mut script = Script::start(vec![
+        indexed(10, r#"[{"ID":"a"}]"#),
+        indexed(10, r#"[{"ID":"a"}]"#),
+        indexed(5, r#"[{"ID":"a"},{"ID":"b"},{"ID":"c"}]"#),
+        indexed(7, r#"[{"ID":"c"},{"ID":"d"}]"#),
+    ])
+    .await;
+    let directory = Directory::new();
+    let seen = directory.0.join("seen");
+    let program = format!("cat >>{}", seen.display());
+    let child = start(
+        &script.address.to_string(),
+        &["-type=event", "-name=deploy", &program],
+    );
+    for query in [
+        "",
+        "&index=10&wait=300s",
+        "&index=10&wait=300s",
+        "&index=5&wait=300s",
+    ] {
+        let request = script.request().await;
+        let expected = format!("GET /v1/event/list?name=deploy{query} HTTP/1.1");
+        assert_eq!(request.lines().next(), Some(expected.as_str()));
+    }
+    eventually(async || lines(&seen).len() == 3).await;
+    assert_eq!(
+        lines(&seen),
+        [
+            r#"[{"ID":"a"}]"#,
+            r#"[{"ID":"b"},{"ID":"c"}]"#,
+            r#"[{"ID":"d"}]"#
+        ]
+    );
+    signal(child.id().unwrap(), "TERM").await;
+    assert_eq!(code(child).await, Some(0));
+}
+
+#[tokio::test]
 async fn an_index_that_goes_back_begins_again() {
     let mut script = Script::start(vec![
         indexed(10, "{\"a\":[]}"),
