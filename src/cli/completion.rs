@@ -29,7 +29,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     Ok(())
 }
 
-/// What the library makes of the definitions: flags with two dashes, where people type one.
+/// Generates clap's script, whose flags have two dashes where people type one.
 fn generate(shell: Shell) -> String {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut tree(), "herald", &mut script);

@@ -1,4 +1,4 @@
-//! The flags and variables that say which agent a command asks, and how it proves who it is.
+//! The flags and variables that say which agent a command asks, and with which credentials.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -154,7 +154,7 @@ impl Connection {
 }
 
 impl ServerRead {
-    /// What these flags add to a query string.
+    /// These flags as query parameters.
     pub(super) fn parameters(&self) -> Vec<String> {
         let mut parameters = parameter("dc", self.datacenter.as_slice());
         parameters.extend(self.stale.then(|| "stale=".to_owned()));

@@ -185,7 +185,7 @@ where
     Ok(())
 }
 
-/// Fails unless every target comes with its address, so that nobody has to ask again.
+/// Fails unless every target comes with its address, which spares clients a second query.
 fn expect_glue(answer: &Answer, count: usize) -> Result<()> {
     let with_address = answer
         .targets()

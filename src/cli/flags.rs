@@ -26,7 +26,7 @@ pub(super) fn parse<T: clap::Parser>(name: &str, arguments: &[String]) -> Result
     Ok(T::from_arg_matches(&matches)?)
 }
 
-/// As [`parse`], for callers who also need to know where an argument stood.
+/// Reads `arguments` into clap's matches, which also tell where each one stood.
 ///
 /// # Errors
 /// `-h` was given, or something that `T` does not take.
@@ -186,7 +186,7 @@ fn complaint(error: &clap::Error) -> String {
     }
 }
 
-/// What a complaint calls the argument that clap shows as `--flag <value>` or `[FILES]...`.
+/// Names for a complaint the argument that clap shows as `--flag <value>` or `[FILES]...`.
 fn shown(argument: &str) -> String {
     let name = argument.split(['=', ' ']).next().unwrap_or_default();
     match strip_dashes(name) {
@@ -205,7 +205,7 @@ fn expected(error: &clap::Error) -> Option<String> {
     }
 }
 
-/// What a command takes, for people.
+/// The help text of a command.
 fn usage(name: &str, command: &Command) -> String {
     let mut text = format!("Usage: herald {name} [options]");
     for argument in command.get_positionals() {
@@ -232,7 +232,7 @@ fn usage(name: &str, command: &Command) -> String {
     text
 }
 
-/// What a definition says, for people: the marks that documentation sets around names are left out.
+/// A help text without the backticks that documentation sets around names.
 pub(super) fn plain(text: Option<&StyledStr>) -> String {
     text.map(ToString::to_string)
         .unwrap_or_default()

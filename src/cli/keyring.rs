@@ -44,7 +44,7 @@ pub(super) struct Options {
     make_primary: String,
 }
 
-/// What is to be done.
+/// An operation on the keyring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Action<'a> {
     Install(&'a str),

@@ -9,7 +9,7 @@ use clap_mangen::roff::{Roff, bold, italic, roman};
 use super::tree::tree;
 use super::{Exit, VERSION, flags, print};
 
-/// What the library writes before each section: a definition of the apostrophe, once of which is
+/// `clap_mangen` writes this definition of the apostrophe before each section; once is
 /// enough.
 const APOSTROPHE: &str = ".ie \\n(.g .ds Aq \\(aq\n.el .ds Aq '\n";
 

@@ -93,7 +93,7 @@ impl Member {
         self.tags.get(name).map(String::as_str).unwrap_or_default()
     }
 
-    /// What the member runs: its own name and version, else the release it follows.
+    /// The member's program and version, else the release that it follows.
     fn build(&self) -> &str {
         match self.tag("impl") {
             "" => self.tag("build").split(':').next().unwrap_or_default(),

@@ -72,7 +72,7 @@ struct Command {
     run: fn(&[String]) -> Result<(), Exit>,
 }
 
-/// What a command takes.
+/// The arguments that a command takes.
 enum Definition {
     /// Flags and arguments.
     Flags(fn() -> clap::Command),

@@ -35,7 +35,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     Ok(())
 }
 
-/// Shows what comes until an interruption, or until nobody reads it any more.
+/// Prints the log until an interruption, or until standard output is closed.
 async fn follow(client: &HttpClient, path: &str, json: bool) -> Result<()> {
     let mut interruption = Interruption::listen()?;
     let mut reader_gone = false;

@@ -14,12 +14,12 @@ pub(super) fn escape(text: &str) -> Cow<'_, str> {
     escape_but(text, &[])
 }
 
-/// The same for a line that is laid out with tabs, which stay.
+/// Escapes a line that is laid out with tabs, which stay.
 pub(super) fn escape_but_tabs(text: &str) -> Cow<'_, str> {
     escape_but(text, &['\t'])
 }
 
-/// The same for a text of several lines, whose line feeds and tabs stay.
+/// Escapes a text of several lines, whose line feeds and tabs stay.
 pub(super) fn escape_lines(text: &str) -> Cow<'_, str> {
     escape_but(text, &['\n', '\t'])
 }
@@ -57,7 +57,7 @@ pub(super) struct Stream {
 }
 
 impl Stream {
-    /// What can be shown now; octets that are no UTF-8 become the replacement character.
+    /// Escapes the complete characters; octets that are no UTF-8 become the replacement character.
     pub(super) fn escape_lines(&mut self, octets: &[u8]) -> String {
         let mut whole = std::mem::take(&mut self.begun);
         whole.extend_from_slice(octets);

@@ -87,7 +87,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
 }
 
 impl Options {
-    /// What to ask for, with its query.
+    /// The path to read, with its query.
     fn path(&self) -> Result<String> {
         let mut parameters = self.read.parameters();
         let kind = self.kind.as_deref();
@@ -157,7 +157,7 @@ fn state_path(state: &str) -> Result<String> {
     Ok(format!("/v1/health/state/{state}"))
 }
 
-/// What stands between `path` and a further parameter.
+/// The separator between `path` and a further parameter.
 fn joint(path: &str) -> char {
     if path.contains('?') { '&' } else { '?' }
 }

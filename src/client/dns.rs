@@ -48,7 +48,7 @@ impl FromStr for Question {
 }
 
 impl Question {
-    /// The same question with an OPT record (RFC 6891) that offers room for `octets`.
+    /// Adds an OPT record (RFC 6891) that offers room for `octets`.
     #[must_use]
     pub fn with_edns(mut self, octets: u16) -> Self {
         self.edns_octets = Some(octets);
@@ -95,7 +95,7 @@ pub struct Answer {
     pub octets: usize,
     /// Time from sending the question.
     pub elapsed: Duration,
-    /// Who answered.
+    /// The server that answered.
     pub server: SocketAddr,
     /// How it was asked.
     pub transport: Transport,

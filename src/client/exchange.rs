@@ -89,7 +89,7 @@ impl fmt::Display for Call {
     }
 }
 
-/// What the system says, in the words that operators know from other tools.
+/// Words a system error as Go does.
 pub(crate) fn reason(error: &io::Error) -> String {
     let text = error.to_string();
     let end = text.find(" (os error").unwrap_or(text.len());

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// What a question gets, and why.
+/// The answers to a DNS question, with their reasons.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Explanation {
@@ -29,11 +29,11 @@ pub struct Explanation {
     pub ttl: Option<Ttl>,
     /// The instances of the service.
     pub instances: Option<Instances>,
-    /// What each kind of client is answered.
+    /// The answer to each kind of client.
     pub answers: Vec<ClientAnswer>,
     /// The records for a client that takes 1,232 octets.
     pub records: Records,
-    /// What else decides about the answers.
+    /// Further circumstances that shape the answers.
     pub notes: Vec<String>,
 }
 
@@ -82,7 +82,7 @@ pub struct InstanceReport {
     pub reason: String,
 }
 
-/// What one kind of client is answered.
+/// The answer to one kind of client.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ClientAnswer {
@@ -99,7 +99,7 @@ pub struct ClientAnswer {
     /// Codes and texts of extended errors (RFC 8914).
     #[serde(rename = "ExtendedErrors")]
     pub errors: Vec<String>,
-    /// What left out records, if any were.
+    /// The limit that left out records, if one did.
     pub limit: Option<String>,
 }
 

@@ -24,7 +24,7 @@ pub(super) struct Spot<'a> {
     pub(super) ttl: u32,
 }
 
-/// What became of writing addresses.
+/// The outcome of writing addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     /// They are written, or there were none; whether any did not fit.

@@ -37,7 +37,7 @@ const STALE_AFTER: Duration = Duration::from_secs(5);
 /// that no name holds up the others. In microseconds, about a twentieth of this.
 const SCAN_MAX: usize = 512;
 
-/// What all responders of one agent share. Clones are cheap.
+/// The state that all responders of one agent share. Clones are cheap.
 #[derive(Clone, Debug)]
 pub struct Sources {
     /// The catalog.
@@ -180,7 +180,7 @@ struct Exchange<'a> {
     transport: Transport,
     /// Most octets of the reply.
     octets_max: usize,
-    /// What the slow path has learned; `None` on a worker.
+    /// The upstream's replies on the slow path; `None` on a worker.
     known: Option<&'a UpstreamFacts>,
 }
 
@@ -219,7 +219,7 @@ impl Exchange<'_> {
         if !is_final {
             return Reply::Slow;
         }
-        // Nobody can say whether it exists.
+        // It stays unknown whether the name exists: SERVFAIL, never NXDOMAIN.
         tools.lack = None;
         let mut message = self.message(buffer, self.settings.primary());
         let verdict = Verdict::failed(Code::NotReady);
@@ -317,7 +317,7 @@ impl Exchange<'_> {
             settings: self.settings,
             qtype: self.query.qtype,
             client,
-            // Who announces a size, however small, counts on as much as fits.
+            // A client that announces a size, however small, expects as many records as fit.
             answers_max: if client == Client::Plain {
                 self.settings.udp_answer_limit
             } else {
@@ -370,7 +370,8 @@ impl Exchange<'_> {
         Reply::Send(octets)
     }
 
-    /// Asks `tools` to look nowhere but in what is known where a client agent's memory is not enough.
+    /// Decides whether memory is new enough. On a client agent with stale data, it makes `tools` use
+    /// only names that a server has confirmed for this query.
     fn staleness(&self, tools: &mut Tools, is_static: bool) -> Staleness {
         if !self.freshness.is_loaded() {
             return Staleness::NotReady;

@@ -47,7 +47,7 @@ pub(crate) struct Slot {
     pub(crate) length: usize,
     /// Octets of the answer; 0 is none.
     pub(crate) reply: usize,
-    /// Who asks.
+    /// The client's address.
     pub(crate) source: SocketAddr,
     /// The address that was asked, on a wildcard socket.
     pub(crate) local: Option<Local>,

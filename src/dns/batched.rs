@@ -234,7 +234,7 @@ fn incoming<A: Family>(socket: &Datagrams) -> MultiHeaders<A> {
 /// Notes what came with a datagram; whether its control messages were complete.
 fn fill<A: Family>(slot: &mut Slot, message: &RecvMsg<'_, '_, A>, wildcard: bool) -> bool {
     let source = message.address.map(A::general);
-    // Without a source there is nobody to answer: an empty datagram is dropped.
+    // A datagram without a source cannot be answered: it is made empty, and so dropped.
     slot.length = if source.is_some() { message.bytes } else { 0 };
     slot.source = source.unwrap_or(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0));
     slot.reply = 0;

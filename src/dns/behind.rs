@@ -1,7 +1,7 @@
-//! Whom the slow path asks for what this agent's memory lacks, and what it has learned by that.
+//! The upstream that the slow path asks when this agent's memory is not enough, and its replies.
 //!
 //! On a server that is how new the memory is: the leader tells. On a client agent it is also names:
-//! memory has those that somebody has asked for, and servers tell of the others.
+//! memory has those that clients have asked for, and servers tell of the others.
 //!
 //! **Invariant**: an answer is made of memory alone, once everything that it lacked is known.
 
@@ -17,10 +17,10 @@ use super::edns::Code;
 /// aliases.
 const ASKED_MAX: usize = 16;
 
-/// Whoever can be asked.
+/// The source of the data that memory lacks.
 #[derive(Clone, Debug, Default)]
 pub enum Upstream {
-    /// Nobody: memory is all there is.
+    /// There is no upstream: memory is all there is.
     #[default]
     Nobody,
     /// The leader, by way of the server's API, once this server takes part in the cluster.
@@ -29,26 +29,26 @@ pub enum Upstream {
     Servers(Views),
 }
 
-/// What an answer lacks.
+/// A fact that the upstream must give before a query can be answered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LookupMiss {
     /// The certainty that memory is as new as the leader's.
     Freshness,
     /// Something that memory may not have.
     Name {
-        /// What.
+        /// The service, node or address.
         wanted: ViewKey,
         /// Whether it is to be as new as the leader knows it, whatever is in memory.
         fresh: bool,
     },
 }
 
-/// What was learned for one query.
+/// The upstream's replies for one query.
 #[derive(Clone, Debug, Default)]
 pub struct UpstreamFacts {
     pub(super) names: Vec<(ViewKey, Presence)>,
     pub(super) leader: Leader,
-    /// Whether nobody can be asked for names.
+    /// Whether there is no upstream to ask for names.
     pub(super) alone: bool,
 }
 
@@ -64,7 +64,7 @@ pub(super) enum Leader {
 }
 
 impl UpstreamFacts {
-    /// Nobody is left to be asked.
+    /// No facts, and no upstream to ask.
     pub(super) fn alone() -> Self {
         Self {
             leader: Leader::Lost,

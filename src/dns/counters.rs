@@ -83,7 +83,7 @@ pub(crate) struct Counters {
     sockets: Vec<Arc<Datagrams>>,
 }
 
-/// What became of all datagrams so far: `received` is the sum of `answered`, `shed`, `dropped`,
+/// All datagrams so far, by outcome: `received` is the sum of `answered`, `shed`, `dropped`,
 /// `refused` and those still in the slow path; what was sent to the sockets is `received` +
 /// `kernel_dropped`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -242,7 +242,7 @@ impl Counters {
         self.workers.get(worker)
     }
 
-    /// What became of the datagrams so far.
+    /// Counts the datagrams so far by outcome.
     pub(crate) fn totals(&self) -> Totals {
         let sum = |pick: fn(&Row) -> &Count| self.workers.iter().map(pick).map(Count::get).sum();
         let fast: u64 = self.workers.iter().map(Row::answered).sum();

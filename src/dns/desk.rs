@@ -58,7 +58,7 @@ pub(crate) trait Memory: Send + Sync {
     /// The answer, if there is one, and what was asked.
     ///
     /// # Errors
-    /// What it lacks for an answer, besides all that is known.
+    /// The upstream must be asked for more than `known` holds.
     fn answer(
         &self,
         query: &[u8],

@@ -10,7 +10,7 @@ const SUBNET_OCTETS_MAX: usize = 4 + 16;
 /// Longest text of an extended error, in octets; longer texts are cut.
 const TEXT_OCTETS_MAX: usize = 160;
 
-/// What the OPT record of a query says.
+/// The content of a query's OPT record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Edns {
     /// Octets of UDP payload that the client accepts, as sent.
@@ -113,7 +113,7 @@ pub(super) enum Code {
     NotReady = 14,
     /// As `StaleAnswer`, on NXDOMAIN.
     StaleNxdomain = 19,
-    /// Nobody who knows can be reached.
+    /// Neither the leader nor a server with the data can be reached.
     NoReachableAuthority = 22,
 }
 

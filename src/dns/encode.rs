@@ -60,7 +60,7 @@ pub(super) enum Rcode {
     BadVers = 16,
 }
 
-/// What the header and the OPT record of an answer say.
+/// The response code and the flags of an answer.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Conclusion {
     /// Response code.

@@ -7,10 +7,10 @@ use tokio::sync::SetOnce;
 
 use crate::clock;
 
-/// The value that says that there is nobody to lag behind.
+/// Stands in place of a time while this server leads.
 const LEADING: i64 = i64::MAX;
 
-/// Written by whoever follows the leader, read by every DNS worker. Lock-free.
+/// The time of the last contact with a leader. The agent writes it, DNS workers read it; lock-free.
 #[derive(Debug, smart_default::SmartDefault)]
 pub struct Freshness {
     /// Set once a first state is in memory.

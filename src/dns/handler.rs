@@ -13,11 +13,11 @@ pub struct ReceivedQuery {
     pub length: usize,
     /// How it came.
     pub transport: Transport,
-    /// Who asks.
+    /// The client's address.
     pub source: SocketAddr,
 }
 
-/// What the last query was, for the figures.
+/// The facts about a query that the metrics count.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QuerySummary {
     /// The type of its question; none if it was no query with one question.
@@ -28,7 +28,7 @@ pub struct QuerySummary {
     pub partial: bool,
 }
 
-/// What the engine does next.
+/// The engine's next step with a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reply {
     /// Send the first octets of the buffer, this many.
@@ -58,12 +58,12 @@ pub trait Handler: Send + 'static {
         self.handle(received, buffer)
     }
 
-    /// What the answer to the query handled last lacked. By default nothing.
+    /// Takes the miss that kept the last query from being answered. By default there is none.
     fn lacks(&mut self) -> Option<LookupMiss> {
         None
     }
 
-    /// What the query handled last was. By default nothing is known of it.
+    /// Summarises the query handled last. By default the summary is empty.
     fn asked(&self) -> QuerySummary {
         QuerySummary::default()
     }

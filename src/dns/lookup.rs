@@ -23,7 +23,7 @@ struct Form<'n> {
     tags: TagLabels<'n>,
 }
 
-/// What the name asks for besides the service.
+/// The tags in a service's name.
 #[derive(Clone, Copy, Debug)]
 enum TagLabels<'n> {
     /// One tag, or none: an empty one.
@@ -190,7 +190,7 @@ impl<'v> Pool<'v> {
     }
 }
 
-/// Whom to answer with where some are doubted: those only where nobody else gives a record of the type
+/// Chooses the group to answer from: doubted instances count only if no other has a record of the type
 /// that is asked.
 #[cold]
 #[inline(never)]
@@ -203,7 +203,7 @@ fn choose_trusted<'v>(
     let counts = |view: &InstanceView| {
         !(only_passing && view.warning) && tags.is_none_or(|tags| tags.are_on(view))
     };
-    // A host name is answered only where nobody has an address.
+    // A host name is answered only if no instance has an address.
     let answers = |group: &Eligible| match context.qtype {
         rtype::A | rtype::AAAA => {
             let fits = |view: &InstanceView| match context.qtype {
@@ -232,7 +232,7 @@ pub(super) struct ServiceMatch<'v> {
 }
 
 impl ServiceMatch<'_> {
-    /// Why none of the instances is answered.
+    /// Counts the instances by the reason for which each is not answered.
     pub(super) fn reasons(&self, tools: &Tools) -> Reasons {
         match self.pool.tags {
             Some(tags) => Reasons::of_all_tags(&tools.catalog.dns().state(), &self.view.name, tags),
@@ -286,7 +286,7 @@ fn spelled<R, F: FnOnce(&mut Tools, ServiceMatch<'_>) -> R>(
 }
 
 /// Looks up a service whose name has `_` where `-` is asked for: gRPC for Java and `java.net.http`
-/// refuse names with `_`. The same for its tags.
+/// refuse names with `_`. Tags are respelled too.
 #[cold]
 #[inline(never)]
 fn respelled<R, F: FnOnce(&mut Tools, ServiceMatch<'_>) -> R>(
@@ -462,7 +462,7 @@ fn choose<'v>(
     }
 }
 
-/// What the name of a service denotes, for people.
+/// The service and the tags that a name denotes, for explanations.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct NameMeaning {
     /// Name in registered spelling.

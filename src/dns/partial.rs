@@ -1,4 +1,4 @@
-//! Answers that leave instances out, and who is told of that: the client in an extended error where
+//! Reports answers that leave instances out: it tells the client in an extended error where
 //! it fits, the operator in the log.
 
 use crate::types::ServiceName;
@@ -10,7 +10,7 @@ use super::tools::{Client, Context, Portion, Tools};
 /// Octets that an extended error with the shortest portion takes.
 const ERROR_OCTETS_MIN: usize = 6 + "1 of 2 instances".len();
 
-/// What leaves instances out of an answer.
+/// A limit that leaves instances out of an answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Limit {
     /// `dns_config.a_record_limit`.
@@ -28,7 +28,7 @@ pub(super) struct Cut {
     pub(super) kind: Kind,
     /// Instances that are in the answer.
     pub(super) answered: usize,
-    /// What left out the others.
+    /// The limit that left out the others.
     pub(super) limit: Limit,
     /// Octets that the message has left.
     pub(super) room: usize,
@@ -67,7 +67,7 @@ fn tell(client: Client, service: &ServiceName, portion: Portion, limit: Limit) {
         (Limit::Octets, _) => "dns_config.enable_truncate",
     };
     let line = format!("{client} see {portion} of {service}: {key}");
-    // A worker never waits: the log may be a pipe that nobody reads just now.
+    // A worker never waits: the log may be a pipe that is full.
     let write = move || tracing::info!("{line}");
     drop(
         std::thread::Builder::new()

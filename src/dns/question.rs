@@ -20,7 +20,7 @@ pub(super) const CLASS_IN: u16 = 1;
 /// Any class (RFC 1035 §3.2.5).
 pub(super) const CLASS_ANY: u16 = 255;
 
-/// What a packet turned out to be.
+/// The class of a received packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Packet {
     /// A response, or too short for a header: never answered, so that no two servers can be made
@@ -52,7 +52,7 @@ pub(super) struct Query {
 pub(super) struct QuestionBuffers {
     /// The name asked, if the packet is a query.
     pub(super) name: Name,
-    /// What the OPT record says, if one was read; for queries against the format, too.
+    /// The OPT record, if one was read; also of a malformed query.
     pub(super) edns: Option<Edns>,
 }
 
@@ -182,7 +182,7 @@ impl<'a, 'e> Records<'a, 'e> {
         }
     }
 
-    /// `None` at the first fault. Octets after the last record are nobody's business.
+    /// `None` at the first fault. Octets after the last record are ignored.
     #[inline]
     fn walk(&mut self, header: &Header) -> Option<()> {
         let [_, answers, authority, additional] = header.counts;

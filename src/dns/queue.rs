@@ -35,7 +35,7 @@ pub(crate) struct Queue {
     window: Window,
 }
 
-/// What was seen since `start`.
+/// The waiting times of the batches since `start`.
 #[derive(Debug)]
 struct Window {
     start: Duration,
@@ -46,7 +46,7 @@ struct Window {
     emptied: bool,
 }
 
-/// What holds for one batch.
+/// The decision about one batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Verdict {
     /// Queries that have waited longer are shed; without it, none.

@@ -68,7 +68,7 @@ impl Reminders {
     }
 }
 
-/// What one worker looks at [`Reminders`] with: seldom, since that costs as much as a small answer.
+/// Rations a worker's looks at [`Reminders`]: each costs as much as a small answer.
 #[derive(Debug)]
 pub(super) struct Teller {
     reminders: Option<Arc<Reminders>>,

@@ -1,4 +1,4 @@
-//! Reverse names: who has an address (RFC 1035 §3.5, RFC 3596 §2.5). Answered from an index, never
+//! Reverse names: owners of addresses (RFC 1035 §3.5, RFC 3596 §2.5). Answered from an index, never
 //! by a scan.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -18,7 +18,7 @@ const V4_LABELS: usize = 6;
 /// Labels of a whole IPv6 name: 32 digits and the apex's two.
 const V6_LABELS: usize = 34;
 
-/// What a name below `arpa.` denotes.
+/// The meaning of a name below `arpa.`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reverse {
     /// A whole address.
@@ -102,7 +102,7 @@ fn labels<'w>(text: &str, wire: &'w mut [u8]) -> Option<&'w [u8]> {
     wire.get(..at)
 }
 
-/// What a name below `arpa.` denotes.
+/// The meaning of a name below `arpa.`.
 pub(super) fn read(name: &Name) -> Reverse {
     let labels = name.labels();
     match name.suffix(labels.saturating_sub(2)) {

@@ -30,10 +30,10 @@ use crate::clock;
 /// looked at.
 const TURN: usize = 16;
 
-/// Nobody waits for so long: a query that seems to was stamped before somebody set the clock.
+/// Longest plausible wait: a query that seems older was stamped before the clock was set.
 const WAIT_BELIEVED: Duration = Duration::from_secs(600);
 
-/// What a worker needs.
+/// A UDP worker before its thread starts.
 pub(crate) struct Worker<H> {
     /// Its place among the workers.
     pub(crate) number: usize,
@@ -183,7 +183,7 @@ impl<H: Handler> Desk<'_, H> {
     /// Answers what was received since `earliest`; how many were not.
     ///
     /// A handler that panics costs the one query that it had in hand: the rest of the batch goes to
-    /// a new one, since nobody knows what state the old one is in.
+    /// a new one, since the old one's state may be broken.
     fn answer_batch(
         &mut self,
         socket: &Arc<Datagrams>,

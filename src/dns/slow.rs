@@ -1,7 +1,7 @@
 //! Answers the queries that this server's memory cannot, off the worker threads.
 //!
 //! A worker hands over the query's octets and where the answer goes; a bounded pool of tasks asks
-//! the static zones and, for what they do not cover, this agent's memory, once whoever is `behind`
+//! the static zones and, for what they do not cover, this agent's memory, once the upstream `behind`
 //! it has told what it lacks. Owns the bounds and the deadline; what a zone answers is
 //! `static_zones`.
 //!
@@ -61,12 +61,12 @@ struct Job {
     _room: OwnedSemaphorePermit,
 }
 
-/// Whom the slow path asks.
+/// The sources of the slow path's answers.
 #[derive(Clone, Debug)]
 pub struct Help {
     /// Zones from files, asked first.
     pub zones: StaticZones,
-    /// Who tells what memory lacks.
+    /// The upstream, asked for data that memory lacks.
     pub behind: Upstream,
     /// The choices in force, which bound the answers of the zones.
     pub settings: Arc<ArcSwap<Settings>>,
@@ -89,7 +89,7 @@ impl From<StaticZones> for Help {
     }
 }
 
-/// What the tasks of the pool share.
+/// The state that the tasks of the pool share.
 struct Pool {
     help: Help,
     memory: Arc<dyn Memory>,
@@ -192,14 +192,14 @@ impl Pool {
             Answer::Failed => return Err(Code::NoReachableAuthority),
             Answer::NotCovered => {}
         }
-        // Something is left to answer from memory where nobody tells in time.
+        // A tenth of the time is kept to answer from memory if the upstream is late.
         let limit = job.since + self.deadline * 9 / 10;
         drop(working);
         self.help.freshness.loaded_by(limit).await;
         let mut working = Some(self.working().await?);
         let attempt = |known: &UpstreamFacts| {
             let answer = self.memory.answer(&job.query, &job.received, known);
-            // Who waits for others keeps nobody from working.
+            // Release the permit: a query that waits for the upstream must not hold up others.
             working = None;
             answer
         };

@@ -1,6 +1,6 @@
 //! Binds the sockets of DNS and reads what the kernel dropped from them.
 //!
-//! Owns how a socket is made; who reads it is `server` for datagrams and `tcp` for connections.
+//! Owns how a socket is made; `server` reads the datagrams and `tcp` the connections.
 //!
 //! **Invariant**: the TCP listener of an address is bound before its UDP sockets, and without
 //! `SO_REUSEPORT`. Workers share a UDP port, so two agents could share it without noticing; the

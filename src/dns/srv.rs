@@ -135,7 +135,7 @@ impl Records<'_, '_> {
     }
 }
 
-/// What an SRV record points to, and the addresses there.
+/// The target of an instance's SRV record, and the target's addresses.
 fn target<'v>(
     message: &Message<'_>,
     instance: &'v InstanceView,
@@ -215,7 +215,7 @@ fn put_chains(
         };
         let mark = message.mark();
         if put_chain(&context, tools, message, spot, glue.target, instance) {
-            message.rewind(mark); // An alias without its address helps nobody.
+            message.rewind(mark); // An alias without its address is useless.
             return Err(Unwritten::Full);
         }
     }

@@ -50,7 +50,7 @@ pub struct StaticZones {
     origins: Vec<String>,
 }
 
-/// What became of a query.
+/// The outcome of a query to the static zones.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Answer {
     /// A message for the client.
@@ -145,7 +145,7 @@ impl StaticZones {
         };
         let request = match Request::from_bytes(query.to_vec(), received.source, protocol) {
             Ok(request) if self.covers(&request) => request,
-            // What is malformed is for the one to judge who judges all queries.
+            // Malformed queries are left to `question`, which judges all others too.
             _ => return Answer::NotCovered,
         };
         let limit = match received.transport {

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use super::name::Name;
 use super::settings::Settings;
 
-/// What a name denotes. Numbers of labels count from the start of the name.
+/// The thing that a name denotes. Numbers of labels count from the start of the name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Subject {
     /// The zone itself.
@@ -47,7 +47,7 @@ enum Keyword {
     Implied,
 }
 
-/// What the labels after the keyword say.
+/// The datacenter that the labels after the keyword name.
 enum Place {
     Here,
     Unreachable,
@@ -102,13 +102,13 @@ impl Subject {
 /// Why a name has no form, for people.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Flaw {
-    /// What follows the keyword is no known datacenter.
+    /// The labels after the keyword name no known datacenter.
     Datacenter,
     /// `connect`, `ingress` and `virtual` do not exist here.
     Unbuilt,
     /// There are no prepared queries.
     Query,
-    /// What stands before `addr` is no address.
+    /// The label before `addr` is no address.
     Address,
     /// The zone stands in the name twice.
     Doubled,

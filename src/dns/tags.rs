@@ -44,7 +44,7 @@ impl Tags<'_> {
     }
 }
 
-/// What `tag` denotes in a service: itself, dots included, or else all of its `labels` as tags.
+/// Finds the instances with `tag`, dots included, or else with all of its `labels` as tags.
 ///
 /// Looking for several tags costs a scan of the rarest one's instances, which is not begun where
 /// they, or those of the whole service, are more than `scan_max`; where none of them is eligible,

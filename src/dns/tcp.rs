@@ -4,7 +4,7 @@
 //! [`Handler`] as for datagrams.
 //!
 //! **Invariants**: a connection holds no more than one incomplete query and [`FLUSH_OCTETS`] plus
-//! one answer; whoever stalls, in either direction, is closed within the limits of `Config`.
+//! one answer; a peer that stalls, in either direction, is closed within the limits of `Config`.
 
 use std::io;
 use std::net::SocketAddr;
@@ -38,7 +38,7 @@ const READ_OCTETS: usize = 2 * 1024;
 /// How long accepting rests after an error: descriptors are short, and others shall free some.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// What all connections share.
+/// The state that all connections share.
 pub(crate) struct Server<H> {
     desks: Arc<Desks<H>>,
     limits: TcpLimits,
@@ -57,7 +57,7 @@ struct Connection<H> {
     outgoing: Vec<u8>,
 }
 
-/// A reason to close the connection; nobody is told.
+/// A reason to close the connection; the peer is not told.
 #[derive(Debug, thiserror::Error)]
 enum CloseReason {
     #[error("the peer closed, or failed: {0}")]

@@ -27,7 +27,7 @@ use super::select::Scratch;
 use super::settings::Settings;
 use super::tags::Reasons;
 
-/// What answering needs besides the query.
+/// A worker's caches and scratch space, and its notes about the query in hand.
 #[derive(Debug)]
 pub(super) struct Tools {
     pub(super) catalog: Reader,
@@ -52,15 +52,15 @@ pub(super) struct Tools {
     pub(super) memory: Memory,
     /// Names that servers have told of for this query.
     known: Vec<(ViewKey, Presence)>,
-    /// What the answer lacks.
+    /// The first thing that the upstream must be asked for.
     pub(super) lack: Option<LookupMiss>,
-    /// Something that exists went while it was being answered.
+    /// A name that a server has confirmed left memory during this query.
     pub(super) torn: bool,
     /// The query, where it may be needed again.
     pub(super) query: Vec<u8>,
 }
 
-/// What the catalog is worth.
+/// How complete the catalog in memory is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Memory {
     /// It has everything that exists.
@@ -71,7 +71,7 @@ pub(super) enum Memory {
     Outdated,
 }
 
-/// What the parts that write records need to know of a query.
+/// The settings and limits under which the records for one query are written.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Context<'a> {
     pub(super) settings: &'a Settings,
@@ -83,7 +83,7 @@ pub(super) struct Context<'a> {
     pub(super) scan_max: usize,
 }
 
-/// What a client has said of the answers that it takes.
+/// A client's transport and the answer size that it announced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 pub(super) enum Client {
     /// It asks over TCP.
@@ -105,7 +105,7 @@ pub(super) struct Portion {
     pub(super) instances: usize,
 }
 
-/// What the additional section owes one SRV record.
+/// An SRV record's target, noted for the additional section.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Glue {
     pub(super) target: Place,
@@ -248,7 +248,7 @@ impl Tools {
         Err(is_suffix)
     }
 
-    /// Who has an address.
+    /// The node or service that has an address.
     pub(super) fn owner_of(&mut self, ip: IpAddr) -> Option<AddressOwner> {
         let known = is_known(&self.known, |wanted| *wanted == ViewKey::Address(ip));
         if self.memory == Memory::Outdated && !known {
@@ -262,14 +262,14 @@ impl Tools {
         owner
     }
 
-    /// Whether some instance has a tag. Where not all instances are here nobody can say, and what
+    /// Whether some instance has a tag. Always true with a partial catalog, since a name that
     /// may exist must not be called missing.
     pub(super) fn is_tag(&self, folded: &[u8]) -> bool {
         self.memory != Memory::Whole || self.catalog.dns().is_tag(folded)
     }
 
-    /// Something is not in memory, which does not have everything. What nothing can be called does
-    /// not exist.
+    /// Notes a name that a partial catalog does not have. `None` is an invalid name, which cannot
+    /// exist.
     #[cold]
     fn miss(&mut self, wanted: Option<ViewKey>) {
         let Some(wanted) = wanted else { return };
@@ -284,7 +284,7 @@ impl Tools {
         }
     }
 
-    /// Begins with a query, of which `known` is known.
+    /// Resets the notes for a new query; `known` holds the upstream's replies for it.
     pub(super) fn begin(&mut self, query: &[u8], known: Option<&UpstreamFacts>) {
         self.lack = None;
         self.torn = false;

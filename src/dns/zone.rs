@@ -22,7 +22,7 @@ const NAME_SERVERS_MAX: usize = 3;
 /// NODATA or NXDOMAIN: an SOA in authority, as RFC 2308 §2.1 and §2.2 ask, so that resolvers know how
 /// long to believe it (§5).
 ///
-/// `owner` is the lowest name that somebody may forward to herald, such as `service.<zone>`: BIND turns
+/// `owner` is the lowest name that a resolver may forward here, such as `service.<zone>`: BIND turns
 /// NODATA into SERVFAIL if the SOA is from above the zone that it forwards.
 pub(super) fn deny(message: &mut Message<'_>, rcode: Rcode, owner: NameParts<'_>) -> Verdict {
     // Left out only where a very long zone does not fit in a very small answer.

@@ -17,7 +17,7 @@ pub(super) struct Condition {
     pub(super) negated: bool,
 }
 
-/// What the field is compared with.
+/// An operator with its value, converted to the field's type.
 #[derive(Clone, Debug)]
 pub(super) enum Comparison {
     Text(Box<str>),

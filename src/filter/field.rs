@@ -13,7 +13,7 @@ pub trait Row {
     /// Which selectors it has.
     const KIND: RowKind;
 
-    /// The value of one of its fields; [`Value::Nothing`] for one that it does not have.
+    /// The value of one of its fields; `Value::Nothing` for one that it does not have.
     fn value(&self, field: Field) -> Value<'_>;
 
     /// Whether `holds` for any of its checks, where it has a list of them.
@@ -36,7 +36,7 @@ pub enum Field {
     Checks,
 }
 
-/// What a field holds, and so what it can be asked.
+/// The type of a field, which decides its operators.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     /// `== != in contains matches`; `in` and `contains` look for a part of the text.
@@ -213,7 +213,7 @@ impl RowKind {
     }
 }
 
-/// What a selector leads to.
+/// The field, or part of a field, that a selector names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct SelectorTarget {
     pub(super) field: Field,
@@ -228,7 +228,7 @@ pub(super) struct SelectorTarget {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Part {
     Whole,
-    /// What has this key.
+    /// The value with this key.
     Key(Box<str>),
     /// The address of the place with this key.
     KeyAddress(Box<str>),

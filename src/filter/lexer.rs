@@ -51,7 +51,7 @@ pub(super) enum Token {
     },
     /// A number as written.
     Number(String),
-    /// What was in quotes.
+    /// A quoted string, without its quotes.
     Text(String),
     Equal,
     NotEqual,
@@ -187,7 +187,7 @@ impl<'a> Lexer<'a> {
         Ok(digits)
     }
 
-    /// What is in quotes: between backticks as it is, between double quotes with escapes.
+    /// Reads a string: between backticks as it is, between double quotes with escapes.
     fn text(&mut self) -> Result<String, SyntaxError> {
         let start = self.position;
         let quote = self.take();
@@ -203,7 +203,7 @@ impl<'a> Lexer<'a> {
         }
     }
 
-    /// What a backslash at `position` and the letters after it stand for.
+    /// Reads the escape whose backslash is at `position`.
     fn escaped(&mut self, position: Position) -> Result<char, SyntaxError> {
         let digits = match self.take() {
             Some(letter @ ('"' | '\\')) => return Ok(letter),

@@ -103,7 +103,7 @@ impl Filter {
     /// and match anywhere; their classes (`\d`, `\w`) include letters and digits beyond ASCII.
     ///
     /// # Errors
-    /// [`FilterError`]; an empty text is one too, since whoever has no filter does not read one.
+    /// [`FilterError`], also for an empty text: a request without a filter must not parse one.
     pub fn parse(text: &str, kind: RowKind) -> Result<Self, FilterError> {
         if text.len() > OCTETS_MAX {
             return Err(FilterError::Length(text.len()));

@@ -5,9 +5,9 @@ use super::syntax::{Condition, Expression, Operator, Selector};
 use super::{CONDITIONS_MAX, NESTING_MAX};
 
 const SPACE: &str = "[ \\t\\r\\n]";
-/// What may follow a whole expression.
+/// The tokens that may follow a whole expression.
 const AFTER: &[&str] = &["\"and\"", "\"or\"", SPACE, "EOF"];
-/// The same inside of parentheses.
+/// The tokens that may follow an expression in parentheses.
 const AFTER_INSIDE: &[&str] = &["\")\"", "\"and\"", "\"or\"", SPACE];
 const START: &[&str] = &["\"(\"", "\"not\"", SPACE, "selector", "value"];
 const VALUE: &[&str] = &["number", "string", "word"];

@@ -35,7 +35,7 @@ impl Pattern {
 }
 
 /// RE2 takes what stands between `\Q` and `\E`, or the end, as it is written; programs in Go quote
-/// literals so. The same with each of its signs escaped.
+/// literals so. Returns the expression with those literals escaped instead.
 fn with_literals(expression: &str) -> String {
     let mut written = String::with_capacity(expression.len());
     let mut rest = expression;
@@ -57,7 +57,7 @@ fn with_literals(expression: &str) -> String {
     written + rest
 }
 
-/// What is wrong with a regular expression, in one line.
+/// Words the fault of a regular expression in one line.
 fn complaint(error: &regex::Error) -> String {
     match error {
         regex::Error::CompiledTooBig(limit) => {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crate::store::catalog::{Instance, NodeEntry};
 use crate::types::{Address, Check, Datacenter, Meta, Node, Service, ShortText, TaggedAddresses};
 
-/// What a field holds.
+/// The value of a field.
 #[derive(Clone, Copy, Debug)]
 pub enum Value<'a> {
     /// A text.

@@ -26,7 +26,7 @@ pub(super) struct Condition {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Selector(pub(super) Vec<String>);
 
-/// What is asked about the selected field, with the value as written.
+/// The operator of a condition, with the value as written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Operator {
     /// `selector == value`
@@ -40,7 +40,7 @@ pub(super) enum Operator {
 }
 
 impl Operator {
-    /// What the reference calls it in errors.
+    /// The operator's name in the errors of the reference.
     pub(super) fn name(&self, negated: bool) -> &'static str {
         match (self, negated) {
             (Self::Equal(_), false) => "Equal",

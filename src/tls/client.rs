@@ -1,4 +1,4 @@
-//! TLS as a client: which authorities are trusted, who this side says it is, and which name the
+//! TLS as a client: which authorities are trusted, which certificate is shown, and which name the
 //! other side must prove.
 
 use std::io;
@@ -15,7 +15,7 @@ use super::credentials::{self, Identity};
 use super::error::{TlsError, in_plain_words};
 use super::trust::{Trust, system_authorities};
 
-/// What an operator may set. The default trusts the system's authorities, checks everything and
+/// TLS settings of a command. The default trusts the system's authorities, checks everything and
 /// presents no certificate.
 #[derive(Clone, Debug, Default)]
 pub struct TlsSettings {
@@ -29,7 +29,7 @@ pub struct TlsSettings {
     pub client_key: Option<PathBuf>,
     /// Name that the other side must prove. Default: the host that is connected to.
     pub server_name: Option<String>,
-    /// Accept any certificate. The connection is encrypted, but to whom is not known.
+    /// Accept any certificate. The connection is encrypted, but the server is not authenticated.
     pub skip_verify: bool,
 }
 
@@ -80,7 +80,7 @@ fn name(text: &str) -> Result<ServerName<'static>, TlsError> {
     ServerName::try_from(text.to_owned()).map_err(|_| TlsError::ServerName(text.to_owned()))
 }
 
-/// Whom to trust: those that the settings name, else the system's.
+/// Reads the authorities that the settings name, else the system's.
 fn authorities(settings: &TlsSettings) -> Result<RootCertStore, TlsError> {
     let both = "either a file or a directory of authorities, not both";
     match (settings.ca_file.as_deref(), settings.ca_path.as_deref()) {
@@ -90,7 +90,7 @@ fn authorities(settings: &TlsSettings) -> Result<RootCertStore, TlsError> {
     }
 }
 
-/// Who this side says it is.
+/// Reads the client certificate and its key, if there are any.
 fn identity(settings: &TlsSettings) -> Result<Option<Identity<'_>>, TlsError> {
     match (&settings.client_cert, &settings.client_key) {
         (None, None) => Ok(None),

@@ -15,7 +15,7 @@ pub enum CredentialsError {
     /// A file or directory cannot be read, or is not PEM.
     #[error("cannot read {kind} {}: {reason}", path.display())]
     File {
-        /// What was to be read.
+        /// The expected content, as in `key`.
         kind: &'static str,
         /// From where.
         path: PathBuf,
@@ -25,7 +25,7 @@ pub enum CredentialsError {
     /// There is nothing of the kind in it.
     #[error("no {kind} in {}", path.display())]
     Empty {
-        /// What was to be read.
+        /// The expected content, as in `key`.
         kind: &'static str,
         /// From where.
         path: PathBuf,

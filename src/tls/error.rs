@@ -43,7 +43,7 @@ pub(crate) fn in_plain_words(error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), refusal(error))
 }
 
-/// What to tell people when TLS fails: the library's words, but for verdicts that only its authors
+/// Words a TLS failure as rustls does, except for verdicts that only its authors
 /// understand.
 fn refusal(error: &io::Error) -> String {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref());

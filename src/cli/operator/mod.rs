@@ -79,13 +79,13 @@ fn list_peers(arguments: &[String]) -> Result<(), Exit> {
     if configuration.servers.is_empty() {
         return Err(anyhow!("Error getting the servers: this server is in no cluster yet").into());
     }
-    // Who leads and who votes is worth telling also where this fails.
+    // The leader and the voters are listed even if this read fails.
     let members: Vec<Member> = block_on(client.get("/v1/agent/members"))?.unwrap_or_default();
     print(&table(&rows(configuration, &members)));
     Ok(())
 }
 
-/// What a server is doing, as far as the log and the pool know: `leader` or `follower`, as scripts
+/// A server's state according to Raft and gossip: `leader` or `follower`, as scripts
 /// expect them of those that live.
 fn state(server: &Server, members: &[Member]) -> &'static str {
     if server.leader {

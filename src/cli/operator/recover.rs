@@ -39,7 +39,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     Ok(())
 }
 
-/// What was done, or is to be done.
+/// Recovers as `keep` says, and returns the report or the instructions to print.
 async fn recover(data_dir: PathBuf, keep: Option<NodeId>) -> Result<String, Exit> {
     let mut server = StoppedServer::open(&raft_directory(&data_dir)).await?;
     let done = match keep {

@@ -57,7 +57,7 @@ impl Handle {
         self.workers
     }
 
-    /// What became of the datagrams so far.
+    /// Counts the datagrams so far by outcome.
     pub fn totals(&self) -> Totals {
         self.counters.totals()
     }

@@ -22,7 +22,7 @@ const CHECKS_MAX: usize = 8;
 /// Why a node is doubted.
 const UNREACHED: &str = "the servers cannot reach the agent of its node";
 
-/// What is asked of a service.
+/// A question for the instances of a service.
 pub(super) struct ServiceQuestion<'a> {
     pub(super) denoted: &'a NamedService,
     pub(super) settings: &'a Settings,
@@ -94,7 +94,7 @@ struct Candidate<'a> {
 }
 
 impl Candidate<'_> {
-    /// What it gives, and what is not quite well although it is included.
+    /// Describes the record of an included instance, with its warnings and doubts.
     fn praise(self, view: &InstanceView, record: &Record) -> String {
         let mut parts = vec![match record {
             Record::Service { .. } => format!("{record} weight {}", view.weight),
@@ -128,7 +128,7 @@ impl Candidate<'_> {
     }
 }
 
-/// What tells two records apart.
+/// The identity of a record, by which duplicates are found.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, derive_more::Display)]
 enum Record {
     Address(IpAddr),
@@ -239,7 +239,7 @@ fn complaints(node: &NodeEntry, instance: &Instance, status: Status) -> String {
     named.join(", ")
 }
 
-/// Who is in maintenance and why.
+/// Says whether the node or the instance is in maintenance, and why.
 fn maintenance(node: &NodeEntry, instance: &Instance) -> String {
     let checks = node.node_checks().chain(&instance.checks);
     let mut entries = checks

@@ -15,7 +15,7 @@ use super::super::subject::{Flaw, Subject};
 use super::super::tools::{Context, Tools};
 use super::{Ttl, cut};
 
-/// What a name denotes that only the catalog knows, while there is none.
+/// The meaning of a name that needs the catalog, while none is loaded.
 const NOT_LOADED: &str = "not known: this agent has no state of the catalog yet";
 
 /// The rule and all that it says.

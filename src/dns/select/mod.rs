@@ -113,7 +113,7 @@ impl Spans {
     }
 }
 
-/// What tells two records apart.
+/// The identity of a record: equal records have equal keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Key {
     Address(IpAddr),

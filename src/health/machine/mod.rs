@@ -8,7 +8,7 @@ use crate::types::Status;
 
 use super::output;
 
-/// What bounds a check in time and size.
+/// The bounds of a check in time and size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// A TTL check turns critical when this long has passed without a report; `None` for all
@@ -49,11 +49,11 @@ impl Limits {
 pub struct Report {
     /// The status from now on.
     pub status: Status,
-    /// What is shown with it.
+    /// The output that is shown with it.
     pub output: Box<str>,
 }
 
-/// What happens to a check.
+/// An event in the life of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
     /// The service reported about itself.
@@ -66,7 +66,7 @@ pub enum Input {
     Timer,
 }
 
-/// What is to be done.
+/// The work that a [`Machine`] asks of its driver.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Actions {
     /// Show this as the check's status and output.
@@ -112,8 +112,8 @@ struct Turns {
 impl Machine {
     /// A check without a result. The first report of a TTL check is due within its time to live.
     ///
-    /// Time in critical state counts from now where whoever registered the check said that it is
-    /// critical, else from the first critical result: that nobody has looked yet is no reason to
+    /// Time in critical state counts from now if the registration said that the check is
+    /// critical, else from the first critical result: a check that has not run yet is no reason to
     /// remove a service.
     pub fn new(now: Instant, limits: Limits, said: Option<Status>) -> Self {
         let mut machine = Self {
@@ -134,7 +134,7 @@ impl Machine {
 
     /// Goes on, after a restart, from what was shown before: a TTL check until `until`, at most one
     /// time to live from now. Without that time left it is expired, if it was not critical anyway.
-    /// What is shown now.
+    /// Returns the report to show now.
     pub fn resume(&mut self, now: Instant, before: Report, until: Option<Instant>) -> Report {
         self.enter(now, before.status);
         self.answered = true;
@@ -152,7 +152,7 @@ impl Machine {
         self.expire(now).unwrap_or(before)
     }
 
-    /// When a TTL check turns critical, should nobody report until then.
+    /// When a TTL check turns critical, unless a report comes first.
     pub fn expires(&self) -> Option<Instant> {
         self.expires
     }

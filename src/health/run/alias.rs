@@ -15,7 +15,7 @@ pub trait Probe: Sync {
     /// empty; an empty `node` is this one. The alias itself is not among them.
     ///
     /// # Errors
-    /// A text that says why nobody knows.
+    /// The lookup failed; the text says why.
     fn look(
         &self,
         node: &str,
@@ -23,7 +23,7 @@ pub trait Probe: Sync {
     ) -> impl Future<Output = Result<AliasTarget, String>> + Send;
 }
 
-/// What an alias follows, as it is now.
+/// The present state of the node or service that an alias follows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AliasTarget {
     /// There is no such node, or no such service on it; the text names it.
@@ -57,7 +57,7 @@ pub(super) async fn run(
     }
 }
 
-/// What the worst check says; of several, the first. Aliases that follow each other quote each
+/// Reports the worst check; of several, the first. Aliases that follow each other quote each
 /// other, which ends where the output does.
 fn worst(checks: &[FollowedCheck], octets_max: usize) -> Report {
     let failing = checks

@@ -123,7 +123,7 @@ fn request_message(service: &str) -> Result<Bytes, String> {
 /// known are skipped.
 fn serving_status(octets: &[u8]) -> Option<u64> {
     let (&[0, length @ ..], message) = octets.split_first_chunk::<5>()? else {
-        return None; // compressed, which nobody offered
+        return None; // compressed, which the request did not offer
     };
     if usize::try_from(u32::from_be_bytes(length)).ok()? != message.len() {
         return None;

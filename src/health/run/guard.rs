@@ -1,6 +1,6 @@
 //! Decides which addresses checks may reach.
 //!
-//! Clouds hand out credentials to whoever asks from the machine itself, and a check shows what its
+//! Clouds hand out credentials to any request from the machine itself, and a check shows what its
 //! peer answers. So the addresses of such services, and link-local ones that are not this machine's
 //! own, are closed to checks, unless the configuration names their network.
 

@@ -105,7 +105,7 @@ async fn judge(run: Run<'_>, check: &Http, mut answer: Response<Body>) -> Report
     report(status, output)
 }
 
-/// A URL as everybody may see it: without the password.
+/// A URL for the check's output: without the password.
 fn shown(url: &str) -> String {
     match Url::parse(url) {
         Ok(mut parsed) if parsed.password().is_some() => {
@@ -135,7 +135,7 @@ impl Ask {
         })
     }
 
-    /// The request that a redirect asks for. It stays with the same host and port: whoever can
+    /// The request that a redirect asks for. It stays with the same host and port: a client that can
     /// register a check must not make this machine ask others by way of a service of its own.
     fn redirect(mut self, status: StatusCode, location: &str) -> Result<Self, String> {
         let refused = |why: &str| format!("redirect to {location:?} is not followed: {why}");

@@ -45,7 +45,7 @@ pub struct RunnerConfig {
     /// Socket of the container engine. Default `/var/run/docker.sock`.
     #[default("/var/run/docker.sock")]
     pub docker_socket: PathBuf,
-    /// Whom certificates must lead to. Default: whom the system trusts.
+    /// The trusted certificate authorities. Default: those of the system.
     #[default(Roots::System)]
     pub roots: Roots,
 }
@@ -145,7 +145,7 @@ impl Runner {
     /// Carries out one run of a check. At most `octets_max` octets of what the peer says are kept.
     /// `probe` looks up what an alias follows.
     ///
-    /// Checks that do not run are critical; nobody asks for them.
+    /// TTL and maintenance checks never run; given here, they are critical.
     pub async fn run(
         &self,
         mechanism: &Mechanism,

@@ -3,7 +3,7 @@
 //! A program is the leader of a process group of its own, so that on time-out it can be ended with
 //! everything it started. Output and errors share one pipe and are kept in the order in which they
 //! were written; of what is written, however much, the end is kept. What the program leaves behind
-//! may hold the pipe open: once the program itself has ended, nobody waits for more.
+//! may hold the pipe open: once the program itself has ended, the run waits for no more.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -72,7 +72,7 @@ pub(super) fn late(limit: Duration) -> String {
     format!("Timed out ({limit:?}) running check")
 }
 
-/// What an exit code means; without one, a signal ended the program.
+/// The status for an exit code; without one, a signal ended the program.
 pub(super) fn judge_code(code: Option<i64>) -> Status {
     match code {
         Some(0) => Status::Passing,

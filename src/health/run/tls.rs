@@ -1,4 +1,4 @@
-//! TLS of checks: who is trusted, and whom a certificate must name.
+//! TLS of checks: the trusted authorities, and the name that a certificate must have.
 
 use std::sync::{Arc, OnceLock};
 
@@ -10,16 +10,16 @@ use tokio_rustls::client::TlsStream;
 
 use crate::tls::{Trust, in_plain_words, system_authorities};
 
-/// Whom certificates must lead to.
+/// The certificate authorities that checks trust.
 #[derive(Clone, Debug)]
 pub enum Roots {
-    /// Whom the system trusts; `SSL_CERT_FILE` and `SSL_CERT_DIR` name others.
+    /// Those of the system; `SSL_CERT_FILE` and `SSL_CERT_DIR` name others.
     System,
     /// These alone.
     Given(Vec<CertificateDer<'static>>),
 }
 
-/// What is spoken over TLS.
+/// The application protocol over TLS (ALPN).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Protocol {
     /// Whatever the server speaks.

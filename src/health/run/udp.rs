@@ -1,4 +1,4 @@
-//! UDP: nobody says that the port is closed.
+//! UDP: passes unless the peer's system reports the port as closed.
 //!
 //! An empty datagram is sent, which no service can mistake for a request. An answer is passing, and
 //! so is silence; only the refusal that the peer's system sends for a closed port is critical.

@@ -1,6 +1,6 @@
-//! TLS on 8300, as server and as client: who a server says it is, and whom it believes.
+//! TLS on 8300, as server and as client: an agent's certificate, and the peers that it trusts.
 //!
-//! **Invariant**: whoever is asked for a certificate is checked against the configured authorities
+//! **Invariant**: a peer's certificate is checked against the configured authorities
 //! only, never against those of the system.
 //!
 //! Source: the reference's documentation of these settings.
@@ -24,11 +24,11 @@ use super::trust::Trust;
 use crate::document::keys;
 
 keys! {
-    /// What an operator configures.
+    /// The TLS settings of port 8300.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct TlsConfig {
-        /// PEM file of the certificate and its chain. Default: none, and no TLS for those who
-        /// connect.
+        /// PEM file of the certificate and its chain. Default: none, and no TLS on incoming
+        /// connections.
         cert_file: Option<PathBuf> => setting("cert_file").shown_as("CertFile", path),
         /// PEM file of its key.
         key_file: Option<PathBuf> => setting("key_file").shown_as("KeyFile", |_| "hidden".into()),
@@ -68,7 +68,7 @@ impl TlsConfig {
         self.ca_file.is_some() || self.ca_path.is_some()
     }
 
-    /// What must be given too, by its keys; the first part is the setting that asks for it.
+    /// Finds a setting that needs further keys, and returns it with those keys.
     pub fn lacks(&self) -> Option<(&'static str, &'static str)> {
         let authorities = "ca_file or ca_path: peers are checked against these authorities";
         match (&self.cert_file, &self.key_file) {
@@ -96,7 +96,7 @@ pub struct Tls {
     #[debug(skip)]
     connector: TlsConnector,
     server_name: ServerName<'static>,
-    /// Whether those who connect as servers must have a server's certificate.
+    /// Whether peers that connect as servers must have a server's certificate.
     checks_servers: bool,
 }
 
@@ -150,7 +150,7 @@ impl Tls {
             .map_err(|e| in_plain_words(&e))
     }
 
-    /// Checks that who connected is a server, where names are checked (`verify_incoming` and
+    /// Verifies that the peer is a server, where names are checked (`verify_incoming` and
     /// `verify_server_hostname`): else any client's certificate would open what is for servers.
     ///
     /// # Errors
@@ -167,8 +167,8 @@ impl Tls {
         verify_server_name(&parsed, &self.server_name).map_err(io::Error::other)
     }
 
-    /// Whether who connected has shown a certificate. It is one of the configured authorities then:
-    /// nobody is asked for one without checking it.
+    /// Whether the peer has shown a certificate. It is one of the configured authorities then:
+    /// a certificate is asked for only where it is verified.
     pub(crate) fn is_verified<C>(stream: &server::TlsStream<C>) -> bool {
         stream.get_ref().1.peer_certificates().is_some()
     }
