@@ -72,3 +72,16 @@ pub struct Node {
     /// Metadata; answered as TXT records.
     pub meta: Meta,
 }
+
+impl Node {
+    /// Makes a node that has only its name and address.
+    pub fn new(name: NodeName, address: Address) -> Self {
+        Self {
+            id: None,
+            name,
+            address,
+            tagged_addresses: BTreeMap::new(),
+            meta: Meta::default(),
+        }
+    }
+}

@@ -82,6 +82,22 @@ pub struct Service {
 }
 
 impl Service {
+    /// Makes an instance that has only its id and name.
+    pub fn new(id: ServiceId, name: ServiceName) -> Self {
+        Self {
+            id,
+            name,
+            tags: Arc::default(),
+            address: Address::None,
+            port: 0,
+            meta: Meta::default(),
+            weights: Weights::default(),
+            enable_tag_override: false,
+            tagged_addresses: None,
+            rest: None,
+        }
+    }
+
     /// Whether it carries `tag`, without regard to ASCII case.
     pub fn has_tag(&self, tag: &str) -> bool {
         self.tags.iter().any(|have| have.eq_ignore_ascii_case(tag))

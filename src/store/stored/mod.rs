@@ -18,7 +18,7 @@ use bytes::Bytes;
 
 use super::{Command, KIND_NEWEST, Operation};
 
-pub(super) use octets::{Decoder, Encoder, Record, Stored};
+pub(super) use octets::{Decoder, Encoder, Record, Stored, record};
 
 /// Format of the frame around a command.
 const FORMAT: u16 = 1;
@@ -54,6 +54,14 @@ pub enum StoredError {
         /// Where, counted from the start.
         at: usize,
     },
+}
+
+impl StoredError {
+    /// Reports a number that only a later release knows.
+    pub(super) fn newer(what: &'static str, number: u16) -> Self {
+        let number = number.into();
+        Self::Newer { what, number }
+    }
 }
 
 /// The stored form of a command.
@@ -93,15 +101,15 @@ pub fn decode(octets: &[u8]) -> Result<Command, StoredError> {
     while !from.is_empty() {
         operations.push(Operation::take(&mut from)?);
     }
-    let kinds = operations.iter().map(Operation::kind);
-    if kinds.max().unwrap_or_default() != kind {
+    let command = Command {
+        request,
+        operations,
+    };
+    if command.kind() != kind {
         let what = "the kind is not that of the newest operation";
         return Err(StoredError::Malformed { what, at: 2 });
     }
-    Ok(Command {
-        request,
-        operations,
-    })
+    Ok(command)
 }
 
 /// Whether `octets` are a whole frame, of this release or a later one. The body is not read: that
@@ -139,15 +147,15 @@ fn open(octets: &[u8]) -> Result<(u16, &[u8]), StoredError> {
         return Err(StoredError::Malformed { what, at: 0 });
     }
     // Only now: a damaged number shall not pass for a new one.
-    known("format of a command", format.into(), FORMAT.into())?;
-    known("kind of a command", kind.into(), KIND_NEWEST.into())?;
+    known("format of a command", format, FORMAT)?;
+    known("kind of a command", kind, KIND_NEWEST)?;
     Ok((kind, body))
 }
 
 /// Whether a number is one that this release knows.
-pub(super) fn known(what: &'static str, number: u64, newest: u64) -> Result<(), StoredError> {
+pub(super) fn known(what: &'static str, number: u16, newest: u16) -> Result<(), StoredError> {
     if number > newest {
-        return Err(StoredError::Newer { what, number });
+        return Err(StoredError::newer(what, number));
     }
     Ok(())
 }
@@ -161,7 +169,7 @@ impl Stored for Operation {
 
     fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
         let kind = u16::take(from)?;
-        known("kind of an operation", kind.into(), KIND_NEWEST.into())?;
+        known("kind of an operation", kind, KIND_NEWEST)?;
         from.record("octets after the last field of an operation", |fields| {
             Self::take_fields(kind, fields)
         })

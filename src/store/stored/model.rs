@@ -12,7 +12,7 @@ use crate::types::{
 };
 
 use super::StoredError;
-use super::octets::{Decoder, Encoder, Stored};
+use super::octets::{Decoder, Encoder, Stored, record, stored_as};
 
 macro_rules! name {
     ($($type:ty, $wrong:literal;)*) => { $(
@@ -64,14 +64,8 @@ impl Stored for Address {
     fn put(&self, out: &mut Encoder) {
         match self {
             Self::None => 0_u16.put(out),
-            Self::V4(ip) => {
-                1_u16.put(out);
-                out.raw(&ip.octets());
-            }
-            Self::V6(ip) => {
-                2_u16.put(out);
-                out.raw(&ip.octets());
-            }
+            Self::V4(ip) => (1_u16, ip.octets()).put(out),
+            Self::V6(ip) => (2_u16, ip.octets()).put(out),
             Self::Text(text) => {
                 3_u16.put(out);
                 text.put(out);
@@ -84,22 +78,12 @@ impl Stored for Address {
             1 => Self::V4(Ipv4Addr::from(from.array::<4>()?)),
             2 => Self::V6(Ipv6Addr::from(from.array::<16>()?)),
             3 => Self::Text(from.required()?),
-            number => {
-                let (what, number) = ("kind of address", number.into());
-                return Err(StoredError::Newer { what, number });
-            }
+            number => return Err(StoredError::newer("kind of address", number)),
         })
     }
 }
 
-impl Stored for NodeId {
-    fn put(&self, out: &mut Encoder) {
-        self.as_u128().put(out);
-    }
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-        u128::take(from).map(Self::from_u128)
-    }
-}
+stored_as!(NodeId, u128, |id| id.as_u128(), Self::from_u128);
 
 impl Stored for Meta {
     fn put(&self, out: &mut Encoder) {
@@ -127,149 +111,58 @@ impl Stored for Rest {
     }
 }
 
-impl Stored for Weights {
-    fn put(&self, out: &mut Encoder) {
-        self.passing.put(out);
-        self.warning.put(out);
-    }
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-        Ok(Self {
-            passing: from.required()?,
-            warning: from.required()?,
-        })
-    }
-}
+stored_as!(Weights, (u16, u16), |it| (it.passing, it.warning), |(
+    passing,
+    warning,
+)| {
+    Self { passing, warning }
+});
 
-impl Stored for Node {
-    fn put(&self, out: &mut Encoder) {
-        out.record(|fields| {
-            fields.required(&self.name);
-            fields.field(&self.address);
-            fields.field(&self.id);
-            fields.field(&self.tagged_addresses);
-            fields.field(&self.meta);
-        });
-    }
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-        from.record("octets after the last field of a node", |fields| {
-            Ok(Self {
-                name: fields.required()?,
-                address: fields.field()?,
-                id: fields.field()?,
-                tagged_addresses: fields.field()?,
-                meta: fields.field()?,
-            })
-        })
-    }
-}
+record!(Node, "octets after the last field of a node" {
+    name: required,
+    address: field,
+    id: field,
+    tagged_addresses: field,
+    meta: field,
+});
 
-impl Stored for TaggedAddress {
-    fn put(&self, out: &mut Encoder) {
-        out.record(|fields| {
-            fields.field(&self.address);
-            fields.field(&self.port);
-        });
-    }
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-        from.record("octets after the last field of an address", |fields| {
-            Ok(Self {
-                address: fields.field()?,
-                port: fields.field()?,
-            })
-        })
-    }
-}
+record!(TaggedAddress, "octets after the last field of an address" {
+    address: field,
+    port: field,
+});
 
-impl Stored for Service {
-    fn put(&self, out: &mut Encoder) {
-        out.record(|fields| {
-            fields.required(&self.id);
-            fields.required(&self.name);
-            fields.field(&self.address);
-            fields.field(&self.port);
-            fields.field(&self.tags);
-            fields.field(&self.meta);
-            fields.field(&self.weights);
-            fields.field(&self.enable_tag_override);
-            fields.field(&self.tagged_addresses);
-            fields.field(&self.rest);
-        });
-    }
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-        from.record("octets after the last field of a service", |fields| {
-            Ok(Self {
-                id: fields.required()?,
-                name: fields.required()?,
-                address: fields.field()?,
-                port: fields.field()?,
-                tags: fields.field()?,
-                meta: fields.field()?,
-                weights: fields.field()?,
-                enable_tag_override: fields.field()?,
-                tagged_addresses: fields.field()?,
-                rest: fields.field()?,
-            })
-        })
-    }
-}
+record!(Service, "octets after the last field of a service" {
+    id: required,
+    name: required,
+    address: field,
+    port: field,
+    tags: field,
+    meta: field,
+    weights: field,
+    enable_tag_override: field,
+    tagged_addresses: field,
+    rest: field,
+});
 
-impl Stored for CheckDefinition {
-    fn put(&self, out: &mut Encoder) {
-        out.record(|fields| {
-            fields.field(&self.interval);
-            fields.field(&self.timeout);
-            fields.field(&self.deregister_critical_service_after);
-            fields.field(&self.http);
-            fields.field(&self.header);
-            fields.field(&self.method);
-            fields.field(&self.tls_skip_verify);
-            fields.field(&self.tcp);
-        });
-    }
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-        let beyond = "octets after the last field of a definition of a check";
-        from.record(beyond, |fields| {
-            Ok(Self {
-                interval: fields.field()?,
-                timeout: fields.field()?,
-                deregister_critical_service_after: fields.field()?,
-                http: fields.field()?,
-                header: fields.field()?,
-                method: fields.field()?,
-                tls_skip_verify: fields.field()?,
-                tcp: fields.field()?,
-            })
-        })
-    }
-}
+record!(CheckDefinition, "octets after the last field of a definition of a check" {
+    interval: field,
+    timeout: field,
+    deregister_critical_service_after: field,
+    http: field,
+    header: field,
+    method: field,
+    tls_skip_verify: field,
+    tcp: field,
+});
 
-impl Stored for Check {
-    fn put(&self, out: &mut Encoder) {
-        out.record(|fields| {
-            fields.required(&self.id);
-            fields.required(&self.status);
-            fields.field(&self.service_id);
-            fields.field(&self.check_type);
-            fields.field(&self.name);
-            fields.field(&self.output);
-            fields.field(&self.notes);
-            fields.field(&self.definition);
-            fields.field(&self.rest);
-        });
-    }
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-        from.record("octets after the last field of a check", |fields| {
-            Ok(Self {
-                id: fields.required()?,
-                status: fields.required()?,
-                service_id: fields.field()?,
-                check_type: fields.field()?,
-                name: fields.field()?,
-                output: fields.field()?,
-                notes: fields.field()?,
-                definition: fields.field()?,
-                rest: fields.field()?,
-            })
-        })
-    }
-}
+record!(Check, "octets after the last field of a check" {
+    id: required,
+    status: required,
+    service_id: field,
+    check_type: field,
+    name: field,
+    output: field,
+    notes: field,
+    definition: field,
+    rest: field,
+});

@@ -29,7 +29,41 @@ pub(in crate::store) trait Stored: Sized {
     fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError>;
 }
 
-/// Takes values and has their octets.
+/// Stores a struct as a record of these fields, in this order. Each is `required`, or a `field` with
+/// a default. The text names octets that follow the last one.
+macro_rules! record {
+    ($type:ty, $beyond:literal { $($name:ident: $kind:ident,)* }) => {
+        impl Stored for $type {
+            fn put(&self, out: &mut Encoder) {
+                out.record(|fields| { $(fields.$kind(&self.$name);)* });
+            }
+
+            fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+                from.record($beyond, |fields| Ok(Self { $($name: fields.$kind()?),* }))
+            }
+        }
+    };
+}
+
+/// Stores a type in the form of another one, with a conversion each way.
+macro_rules! stored_as {
+    ($type:ty, $form:ty, |$value:ident| $to:expr, $back:expr) => {
+        impl Stored for $type {
+            fn put(&self, out: &mut Encoder) {
+                let $value = self;
+                <$form>::put(&$to, out);
+            }
+
+            fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+                <$form>::take(from).map($back)
+            }
+        }
+    };
+}
+
+pub(in crate::store) use {record, stored_as};
+
+/// Collects the octets of values.
 #[derive(Debug, Default)]
 pub(in crate::store) struct Encoder {
     octets: Vec<u8>,
@@ -299,25 +333,20 @@ impl Stored for u16 {
     }
 }
 
-impl Stored for u128 {
+/// Octets as they are, without a length.
+impl<const N: usize> Stored for [u8; N] {
     fn put(&self, out: &mut Encoder) {
-        out.raw(&self.to_le_bytes());
+        out.raw(self);
     }
+
     fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-        from.array().map(Self::from_le_bytes)
+        from.array()
     }
 }
 
-/// Bit by bit.
-impl Stored for f64 {
-    fn put(&self, out: &mut Encoder) {
-        out.raw(&self.to_bits().to_le_bytes());
-    }
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-        let bits = u64::from_le_bytes(from.array()?);
-        Ok(Self::from_bits(bits))
-    }
-}
+stored_as!(u128, [u8; 16], |it| it.to_le_bytes(), Self::from_le_bytes);
+stored_as!(f64, [u8; 8], |it| it.to_le_bytes(), Self::from_le_bytes);
+stored_as!(Index, u64, |index| index.0, Self);
 
 impl Stored for bool {
     fn put(&self, out: &mut Encoder) {
@@ -329,15 +358,6 @@ impl Stored for bool {
             [1] => Ok(true),
             _ => Err(from.malformed("neither yes nor no")),
         }
-    }
-}
-
-impl Stored for Index {
-    fn put(&self, out: &mut Encoder) {
-        self.0.put(out);
-    }
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-        u64::take(from).map(Self)
     }
 }
 
