@@ -113,11 +113,11 @@ impl Reasons {
     pub(super) fn of(subset: &Subset) -> Self {
         Self {
             instances: subset.registered(),
-            critical: subset.critical(),
-            maintenance: subset.maintenance(),
+            critical: subset.critical,
+            maintenance: subset.maintenance,
             // With `only_passing`, those that are left warn.
             warning: subset.registered() - subset.excluded(),
-            unencodable: subset.unencodable(),
+            unencodable: subset.unencodable,
         }
     }
 

@@ -19,11 +19,12 @@ mod writer;
 
 use std::sync::Arc;
 
+use derive_more::From;
 use serde::{Deserialize, Serialize};
 
 // The catalog brings the projection of a state for DNS, and the first sections of a snapshot.
 use self::catalog::index::DnsIndex as Projection;
-use self::catalog::snapshot as first_sections;
+use self::catalog::snapshot::{self as first_sections, NodeAnnex};
 use self::change::{At, Broken, Stop};
 use self::stored::{Decoder, Record, StoredError};
 use self::table::AnyTable;
@@ -53,9 +54,10 @@ pub struct State {
 }
 
 /// One change of one table.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, From)]
 pub enum Operation {
     /// Changes the catalog.
+    #[from]
     Catalog(catalog::Operation),
     /// Sets the coordinates of nodes.
     Coordinate(Vec<coordinate::Location>),
@@ -77,7 +79,7 @@ pub enum Refusal {
 }
 
 /// The part of the state that a long poll can see.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, From)]
 pub enum Scope {
     /// Entries of the catalog, which keeps its own indexes.
     Catalog(catalog::WatchKey),
@@ -159,6 +161,15 @@ impl State {
         [coordinates as &mut dyn AnyTable].into_iter()
     }
 
+    /// Gives the table whose rows stand with their nodes in a snapshot.
+    fn annex(&self) -> &impl NodeAnnex {
+        &self.coordinates
+    }
+
+    fn annex_mut(&mut self) -> &mut impl NodeAnnex {
+        &mut self.coordinates
+    }
+
     /// Applies one operation, after which the other tables react. Readers see `published` meanwhile.
     fn apply(
         &mut self,
@@ -173,14 +184,9 @@ impl State {
         let reply = match operation {
             Operation::Catalog(operation) => {
                 let catalog = Arc::make_mut(&mut self.catalog);
-                catalog
-                    .apply(
-                        operation,
-                        at.index,
-                        &published.catalog,
-                        &mut changes.catalog,
-                    )
-                    .map_err(Stop::widen)?;
+                let changes = &mut changes.catalog;
+                let applied = catalog.apply(operation, at.index, &published.catalog, changes);
+                applied.map_err(Stop::widen)?;
                 None
             }
             Operation::Coordinate(locations) => {
@@ -234,23 +240,5 @@ impl Changes {
             .into_iter()
             .map(Scope::Catalog)
             .chain(names.map(Scope::Names))
-    }
-}
-
-impl From<catalog::Operation> for Operation {
-    fn from(operation: catalog::Operation) -> Self {
-        Self::Catalog(operation)
-    }
-}
-
-impl From<catalog::WatchKey> for Scope {
-    fn from(key: catalog::WatchKey) -> Self {
-        Self::Catalog(key)
-    }
-}
-
-impl From<Names> for Scope {
-    fn from(names: Names) -> Self {
-        Self::Names(names)
     }
 }

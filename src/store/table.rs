@@ -10,13 +10,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use imbl::OrdMap;
+use smart_default::SmartDefault;
 
 use super::change::{At, Names};
 use super::stored::{Decoder, Record, Stored, StoredError};
 use crate::types::Index;
 
 /// Values by name. `NUMBER` names the table in scopes and snapshots, and is never used twice.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, SmartDefault)]
 pub struct Table<const NUMBER: u16, V> {
     pub(super) rows: OrdMap<Arc<str>, Arc<Row<V>>>,
     /// Index of the last change.
@@ -90,16 +91,6 @@ impl<const NUMBER: u16, V> Table<NUMBER, V> {
     fn note(&mut self, name: &str, at: &mut At<'_>) {
         self.changed = at.index;
         at.changed.push(Self::one(name));
-    }
-}
-
-impl<const NUMBER: u16, V> Default for Table<NUMBER, V> {
-    fn default() -> Self {
-        Self {
-            rows: OrdMap::new(),
-            changed: Index::ZERO,
-            removed: Index::ZERO,
-        }
     }
 }
 

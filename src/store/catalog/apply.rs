@@ -14,6 +14,12 @@ impl From<Refusal> for Stop {
 }
 
 impl Catalog {
+    /// Whether the name of `node` belongs to another machine, which is alive.
+    pub fn is_taken(&self, node: &NodeName, id: Option<NodeId>) -> bool {
+        let owner = self.nodes.get(node);
+        owner.is_some_and(|owner| validate_owner(owner, node, id, false).is_err())
+    }
+
     /// Applies one operation. Names that `published` has keep their slots.
     pub(in crate::store) fn apply(
         &mut self,
@@ -31,8 +37,13 @@ impl Catalog {
         match operation {
             Operation::Register(registration) => register(edit, *registration),
             Operation::Deregister(what) => deregister(edit, &what),
-            Operation::Own(node, id) => own(edit.state, &node, id),
-            Operation::Doubt(node, doubted) => doubt(edit, &node, doubted),
+            Operation::Own(node, id) => match edit.state.node(&node) {
+                Some(owner) => Ok(validate_owner(owner, &node, Some(id), false)?),
+                None => Ok(()),
+            },
+            // A node may go while a server probes it.
+            Operation::Doubt(node, _) if edit.state.node(&node).is_none() => Ok(()),
+            Operation::Doubt(node, doubted) => Ok(edit.doubt_node(&node, doubted)?),
         }
     }
 }
@@ -125,22 +136,6 @@ fn plan(state: &Catalog, registration: &Registration) -> Result<NodePlan, Refusa
     })
 }
 
-/// Whether the machine with this id may write what belongs to `node`.
-fn own(state: &Catalog, node: &NodeName, id: NodeId) -> Result<(), Stop> {
-    if let Some(owner) = state.nodes.get(node) {
-        validate_owner(owner, node, Some(id), false)?;
-    }
-    Ok(())
-}
-
-impl Catalog {
-    /// Whether the name of `node` belongs to another machine, which is alive.
-    pub fn is_taken(&self, node: &NodeName, id: Option<NodeId>) -> bool {
-        let owner = self.nodes.get(node);
-        owner.is_some_and(|owner| validate_owner(owner, node, id, false).is_err())
-    }
-}
-
 /// Whether the machine with this id may have the name of `owner`: from itself, from a node that
 /// never had an id (but not by renaming), or from one whose agent is dead.
 fn validate_owner(
@@ -178,15 +173,12 @@ fn validate_services(
         NodePlan::Rename(old) => state.nodes.get(old),
         NodePlan::Add => None,
     };
-    let mut named = registration
-        .checks
-        .iter()
-        .filter_map(|c| c.service_id.as_ref());
+    let Registration {
+        service, checks, ..
+    } = registration;
+    let mut named = checks.iter().filter_map(|c| c.service_id.as_ref());
     let all_there = named.all(|id| {
-        let comes = registration
-            .service
-            .as_ref()
-            .is_some_and(|new| new.id == *id);
+        let comes = service.as_ref().is_some_and(|new| new.id == *id);
         comes || host().is_some_and(|host| host.instance(id).is_some())
     });
     if all_there {
@@ -195,14 +187,6 @@ fn validate_services(
     Err(Refusal::MissingService {
         node: registration.node.name.to_string(),
     })
-}
-
-fn doubt(edit: &mut Edit<'_>, node: &NodeName, doubted: bool) -> Result<(), Stop> {
-    // A node may go while somebody looks for it.
-    if edit.state.nodes.contains_key(node) {
-        edit.doubt_node(node, doubted)?;
-    }
-    Ok(())
 }
 
 fn deregister(edit: &mut Edit<'_>, what: &Deregistration) -> Result<(), Stop> {

@@ -13,12 +13,12 @@ use std::sync::Arc;
 use imbl::OrdSet;
 
 use crate::types::{
-    Address, Check, CheckId, Index, Meta, Node, NodeName, Service, ServiceId, ServiceName, Weights,
+    Address, Check, CheckId, Index, Node, NodeName, Service, ServiceId, ServiceName,
 };
 
-use super::keyed::{ByCheckId, ById, ByOwner, Multiset};
-use super::state::{Catalog, CheckEntry, Instance, NodeEntry, ServiceEntry, Tables};
-use super::view::{CheckSummary, NodeView};
+use super::instance::{CheckEntry, CheckSummary, Instance, distinct};
+use super::keyed::{ByCheckId, ById, ByOwner};
+use super::state::{Catalog, NodeEntry, ServiceEntry, Tables};
 
 /// What all rows of a fragment may weigh together: an entry counts [`ENTRY_WEIGHT`], each of its
 /// tags and pairs 1. Some 400,000 entries, which take a few hundred megabytes.
@@ -59,15 +59,9 @@ pub struct Fragment {
 #[derive(Debug, Default)]
 struct NodeRow {
     node: Option<(Node, Stamps)>,
-    instances: BTreeMap<ServiceId, InstanceRow>,
+    instances: BTreeMap<ServiceId, (Service, Stamps)>,
     checks: BTreeMap<CheckId, Arc<CheckEntry>>,
     doubted: bool,
-}
-
-#[derive(Debug)]
-struct InstanceRow {
-    service: Service,
-    stamps: Stamps,
 }
 
 impl Fragment {
@@ -101,9 +95,8 @@ impl Fragment {
         stamps: Stamps,
     ) -> Result<(), FragmentError> {
         self.weigh(ENTRY_WEIGHT + service.tags.len() + service.meta.iter().count())?;
-        let row = InstanceRow { service, stamps };
         let instances = &mut self.nodes.entry(node.clone()).or_default().instances;
-        instances.insert(row.service.id.clone(), row);
+        instances.insert(service.id.clone(), (service, stamps));
         Ok(())
     }
 
@@ -124,7 +117,11 @@ impl Fragment {
         match (&check.service_id, owner) {
             (Some(id), Some(owner)) => {
                 let known = row.instances.entry(id.clone());
-                known.or_insert_with(|| owner.into_row(id.clone()));
+                known.or_insert_with(|| {
+                    let mut service = Service::new(id.clone(), owner.name);
+                    service.tags = owner.tags.into();
+                    (service, Stamps::default())
+                });
             }
             // A check of a service that nobody names stands with the node.
             (Some(id), None) if !row.instances.contains_key(id) => check.service_id = None,
@@ -167,31 +164,10 @@ impl Fragment {
     }
 }
 
-impl Owner {
-    fn into_row(self, id: ServiceId) -> InstanceRow {
-        let service = Service {
-            id,
-            name: self.name,
-            tags: self.tags.into(),
-            address: Address::None,
-            port: 0,
-            meta: Meta::default(),
-            weights: Weights::default(),
-            enable_tag_override: false,
-            tagged_addresses: None,
-            rest: None,
-        };
-        InstanceRow {
-            service,
-            stamps: Stamps::default(),
-        }
-    }
-}
-
 impl NodeRow {
     /// Adds the node and all on it to a state that does not have it.
     fn enter(self, name: NodeName, index: Index, state: &mut Catalog) {
-        let mentioned = |name| (unknown(name), Stamps::default());
+        let mentioned = |name| (Node::new(name, Address::None), Stamps::default());
         let (node, stamps) = self.node.unwrap_or_else(|| mentioned(name));
         state.tally.count_node(&node, true);
         let mut of_instance: BTreeMap<ServiceId, Vec<Arc<CheckEntry>>> = BTreeMap::new();
@@ -205,9 +181,15 @@ impl NodeRow {
             }
         }
         let mut instances = OrdSet::new();
-        for (id, row) in self.instances {
+        for (id, (service, stamps)) in self.instances {
             let checks = of_instance.remove(&id).unwrap_or_default();
-            let instance = Arc::new(row.into_instance(node.name.clone(), checks));
+            let instance = Arc::new(Instance {
+                node: node.name.clone(),
+                service: Arc::new(service),
+                checks: checks.into(),
+                create_index: stamps.create,
+                modify_index: stamps.modify,
+            });
             instances.insert(ById(Arc::clone(&instance)));
             enter_service(instance, index, state);
         }
@@ -220,31 +202,15 @@ impl NodeRow {
         let entry = NodeEntry {
             create_index: stamps.create,
             modify_index: stamps.modify,
-            services_index: index,
-            checks_index: index,
             instances,
             checks,
             standing: CheckSummary::of(own_checks.iter().map(|ByCheckId(check)| check)),
             doubted: self.doubted,
             own_checks,
-            view: Arc::new(NodeView::new(&node)),
-            slot: Arc::default(),
-            node: Arc::new(node),
+            ..NodeEntry::new(node, Arc::default(), index)
         };
         let name = entry.node.name.clone();
         state.nodes.insert(name, Arc::new(entry));
-    }
-}
-
-impl InstanceRow {
-    fn into_instance(self, node: NodeName, checks: Vec<Arc<CheckEntry>>) -> Instance {
-        Instance {
-            node,
-            checks: checks.into(),
-            create_index: self.stamps.create,
-            modify_index: self.stamps.modify,
-            service: Arc::new(self.service),
-        }
     }
 }
 
@@ -255,40 +221,13 @@ fn enter_service(instance: Arc<Instance>, index: Index, state: &mut Catalog) {
     let entry = services.entry(name.clone());
     let entry = entry.or_insert_with(|| {
         tally.count_service(name, true);
-        Arc::new(of_service(name, index))
+        Arc::new(ServiceEntry::new(name.clone(), Arc::default(), index))
     });
     let entry = Arc::make_mut(entry);
-    let mut tags: Vec<_> = instance.service.tags.iter().collect();
-    tags.sort_unstable();
-    tags.dedup();
-    for tag in tags {
+    for tag in distinct(&instance.service.tags) {
         if entry.tags.add(Arc::clone(tag)) {
             state.tally.count_tag(tag, true);
         }
     }
     entry.instances.insert(ByOwner(instance));
-}
-
-/// A service without instances yet.
-fn of_service(name: &ServiceName, index: Index) -> ServiceEntry {
-    ServiceEntry {
-        name: name.clone(),
-        instances_index: index,
-        checks_index: index,
-        health_index: index,
-        instances: OrdSet::new(),
-        tags: Multiset::default(),
-        slot: Arc::default(),
-    }
-}
-
-/// A node of which only the name is known.
-fn unknown(name: NodeName) -> Node {
-    Node {
-        id: None,
-        name,
-        address: Address::None,
-        tagged_addresses: BTreeMap::new(),
-        meta: Meta::default(),
-    }
 }

@@ -18,69 +18,24 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use arc_swap::{ArcSwap, ArcSwapOption, Guard};
+use arc_swap::{ArcSwap, Guard};
 use dashmap::DashMap;
 use dashmap::try_result::TryResult;
 use imbl::OrdMap;
+use smart_default::SmartDefault;
 
 use crate::types::{NodeName, ServiceName};
 
+use super::service_view::with_reversed_end;
+use super::slot::mark;
 use super::state::{AddressOwner, Catalog};
 
 pub use super::sequence::{Iter, Sequence};
+pub use super::service_view::ServiceView;
+pub use super::slot::Slot;
+pub use super::state::eligibility;
 pub use super::subset::{Eligible, Subset};
-pub use super::view::{
-    Eligibility, Exclusion, Family, InstanceView, NodeView, ServiceView, Target, eligibility,
-};
-
-/// Longest name (RFC 1035 §2.3.4).
-const NAME_OCTETS_MAX: usize = 255;
-
-/// Holds the newest view of one name. Never replaced while linked.
-#[derive(Debug)]
-pub struct Slot<V> {
-    view: ArcSwapOption<V>,
-    used: AtomicBool,
-}
-
-impl<V> Slot<V> {
-    /// The newest view; `None` when the name is gone and this slot unlinked. Lock-free, no
-    /// allocation.
-    pub fn load(&self) -> Guard<Option<Arc<V>>> {
-        self.view.load()
-    }
-
-    /// Notes that somebody was answered from here. Writes only where that is news, so that workers
-    /// that share a slot do not take it from each other.
-    pub fn mark_used(&self) {
-        mark(&self.used);
-    }
-
-    /// Whether it was used since this was last asked.
-    pub fn take_used(&self) -> bool {
-        self.used.swap(false, Ordering::Relaxed)
-    }
-
-    /// Makes `view` the newest; `None` is final.
-    pub(super) fn store(&self, view: Option<Arc<V>>) {
-        self.view.store(view);
-    }
-}
-
-impl<V> Default for Slot<V> {
-    fn default() -> Self {
-        Self {
-            view: ArcSwapOption::empty(),
-            used: AtomicBool::new(false),
-        }
-    }
-}
-
-fn mark(used: &AtomicBool) {
-    if !used.load(Ordering::Relaxed) {
-        used.store(true, Ordering::Relaxed);
-    }
-}
+pub use super::view::{Eligibility, Exclusion, Family, InstanceView, NodeView, Target};
 
 /// Lookups by name for DNS workers.
 #[derive(Debug, Default)]
@@ -193,21 +148,8 @@ fn parse<N: FromStr>(folded: &[u8]) -> Option<N> {
     std::str::from_utf8(folded).ok()?.parse().ok()
 }
 
-/// What `found` says of `.` + `folded` from its end to its start; `false` where that is longer than
-/// any name. Does not allocate.
-pub(super) fn with_reversed_end(folded: &[u8], found: impl FnOnce(&[u8]) -> bool) -> bool {
-    let mut reversed = [b'.'; NAME_OCTETS_MAX];
-    let Some(end) = reversed.get_mut(..=folded.len()) else {
-        return false;
-    };
-    for (to, from) in end.iter_mut().zip(folded.iter().rev()) {
-        *to = *from;
-    }
-    found(end)
-}
-
 /// Slots by name in ASCII lower case.
-#[derive(Debug)]
+#[derive(Debug, SmartDefault)]
 pub(super) struct Links<V>(DashMap<Box<[u8]>, Arc<Slot<V>>>);
 
 impl<V> Links<V> {
@@ -245,11 +187,5 @@ impl<V> Links<V> {
     #[cfg(test)]
     pub(super) fn hold(&self, folded: &[u8]) -> impl Sized {
         self.0.get_mut(folded).unwrap()
-    }
-}
-
-impl<V> Default for Links<V> {
-    fn default() -> Self {
-        Self(DashMap::new())
     }
 }

@@ -9,9 +9,9 @@
 use std::sync::Arc;
 
 use super::edit::Changes;
+use super::instance::{CheckSummary, Instance, is_same_service};
 use super::pace::Pace;
-use super::state::{Catalog, Instance, NodeEntry};
-use super::view::CheckSummary;
+use super::state::{Catalog, NodeEntry};
 
 /// Makes `new` the successor of `old`, which is published: with its slots, and its views where they
 /// would be the same. What DNS may see differently.
@@ -20,19 +20,18 @@ pub(in crate::store) fn succeed(old: &Catalog, new: &mut Catalog) -> Changes {
     keep_services(old, new, &mut changes);
     keep_nodes(old, new, &mut changes);
     let mut pace = Pace::default();
-    let mut difference = Difference {
-        old,
-        new,
-        changes: &mut changes,
-    };
-    for entry in new.nodes() {
+    let present = new.nodes().map(|it| (old.node(&it.node.name), Some(it)));
+    let gone = old.nodes().filter(|it| new.node(&it.node.name).is_none());
+    for (before, after) in present.chain(gone.map(|it| (Some(it), None))) {
         pace.step();
-        difference.node(old.node(&entry.node.name), Some(entry));
-    }
-    let gone = |entry: &&Arc<NodeEntry>| new.node(&entry.node.name).is_none();
-    for entry in old.nodes().filter(gone) {
-        pace.step();
-        difference.node(Some(entry), None);
+        for instance in differing(after, before).chain(differing(before, after)) {
+            let name = &instance.service.name;
+            let owners = changes.instances.entry(name.clone()).or_default();
+            // A service that only one of the states has comes or goes whole.
+            if old.services.contains_key(name) && new.services.contains_key(name) {
+                owners.insert((instance.node.clone(), instance.service.id.clone()));
+            }
+        }
     }
     changes
 }
@@ -71,51 +70,21 @@ fn keep_nodes(old: &Catalog, new: &mut Catalog, changes: &mut Changes) {
     }
 }
 
-/// Two states, and how DNS sees them differ.
-struct Difference<'a> {
-    old: &'a Catalog,
-    new: &'a Catalog,
-    changes: &'a mut Changes,
-}
-
-impl Difference<'_> {
-    /// Compares what runs on a node; `None` where it is not there.
-    fn node(&mut self, before: Option<&Arc<NodeEntry>>, after: Option<&Arc<NodeEntry>>) {
-        let same_host = before.zip(after).is_some_and(|(before, after)| {
-            Arc::ptr_eq(&before.view, &after.view)
-                && (before.standing, before.doubted) == (after.standing, after.doubted)
-        });
-        let differs = |instance: &Instance, other: Option<&Arc<NodeEntry>>| {
-            let other = other.and_then(|entry| entry.instance(&instance.service.id));
-            !(same_host && other.is_some_and(|other| is_same(instance, other)))
-        };
-        for instance in after.into_iter().flat_map(|entry| entry.instances()) {
-            if differs(instance, before) {
-                self.mark(instance);
-            }
-        }
-        for instance in before.into_iter().flat_map(|entry| entry.instances()) {
-            if differs(instance, after) {
-                self.mark(instance);
-            }
-        }
-    }
-
-    fn mark(&mut self, instance: &Instance) {
-        let name = &instance.service.name;
-        let owners = self.changes.instances.entry(name.clone()).or_default();
-        // A service that only one of them has comes or goes whole.
-        if self.old.services.contains_key(name) && self.new.services.contains_key(name) {
-            owners.insert((instance.node.clone(), instance.service.id.clone()));
-        }
-    }
-}
-
-/// Whether DNS sees no difference, as far as the instances decide.
-fn is_same(left: &Instance, right: &Instance) -> bool {
-    let (one, other) = (&left.service, &right.service);
-    one.id.same_spelling(&other.id)
-        && one.name.same_spelling(&other.name)
-        && one == other
-        && CheckSummary::of(&left.checks) == CheckSummary::of(&right.checks)
+/// Lists the instances of `node` that DNS sees differently, or not at all, on its `other` version.
+fn differing<'a>(
+    node: Option<&'a Arc<NodeEntry>>,
+    other: Option<&'a Arc<NodeEntry>>,
+) -> impl Iterator<Item = &'a Arc<Instance>> {
+    let same_host = node.zip(other).filter(|(node, other)| {
+        Arc::ptr_eq(&node.view, &other.view)
+            && (node.standing, node.doubted) == (other.standing, other.doubted)
+    });
+    let instances = node.into_iter().flat_map(|entry| entry.instances());
+    instances.filter(move |instance| {
+        let other = same_host.and_then(|(_, other)| other.instance(&instance.service.id));
+        !other.is_some_and(|other| {
+            is_same_service(&instance.service, &other.service)
+                && CheckSummary::of(&instance.checks) == CheckSummary::of(&other.checks)
+        })
+    })
 }

@@ -6,15 +6,15 @@
 use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::collections::VecDeque;
-use std::iter::Enumerate;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use itertools::Itertools as _;
+use smart_default::SmartDefault;
 
+use super::instance::{CheckEntry, Instance};
 use crate::types::{CheckId, ServiceId};
-
-use super::state::{CheckEntry, Instance};
 
 /// An instance in the order of its id: the order within a node.
 #[derive(Clone, Debug)]
@@ -109,36 +109,21 @@ fn octets(ip: IpAddr) -> [u8; 16] {
 ///
 /// Filled from the first to the last, its leaves would be left half empty, as each splits where it is
 /// full and nothing comes to its first half again. So every third element waits for a second round.
-#[derive(Debug)]
-pub(super) struct Rounds<I: Iterator> {
-    sorted: Enumerate<I>,
-    second: VecDeque<I::Item>,
-}
-
-impl<I: Iterator> Rounds<I> {
-    /// `sorted` is in order.
-    pub(super) fn new(sorted: I) -> Self {
-        let (sorted, second) = (sorted.enumerate(), VecDeque::new());
-        Self { sorted, second }
-    }
-}
-
-impl<I: Iterator> Iterator for Rounds<I> {
-    type Item = I::Item;
-
-    fn next(&mut self) -> Option<I::Item> {
-        for (number, element) in self.sorted.by_ref() {
+pub(super) fn in_rounds<T>(sorted: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
+    let (mut sorted, mut second) = (sorted.into_iter().enumerate(), VecDeque::new());
+    std::iter::from_fn(move || {
+        for (number, element) in sorted.by_ref() {
             if number % 3 < 2 {
                 return Some(element);
             }
-            self.second.push_back(element);
+            second.push_back(element);
         }
-        self.second.pop_front()
-    }
+        second.pop_front()
+    })
 }
 
 /// A multiset: how often each key is held. Keys that are held no more are gone.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, SmartDefault)]
 pub(super) struct Multiset<K: Ord>(OrdMap<K, u32>);
 
 impl<K: Ord + Clone> Multiset<K> {
@@ -156,16 +141,9 @@ impl<K: Ord + Clone> Multiset<K> {
 
     /// Holds each of `keys`, which are in order, once for each time that it comes.
     pub(super) fn of_sorted(keys: Vec<K>) -> Self {
-        let mut keys = keys.into_iter().peekable();
-        let distinct = std::iter::from_fn(|| {
-            let key = keys.next()?;
-            let mut times: u32 = 1;
-            while keys.next_if_eq(&key).is_some() {
-                times += 1;
-            }
-            Some((key, times))
-        });
-        Self(Rounds::new(distinct).collect())
+        let distinct = keys.into_iter().dedup_with_count();
+        let distinct = distinct.map(|(times, key)| (key, u32::try_from(times).unwrap_or(u32::MAX)));
+        Self(in_rounds(distinct).collect())
     }
 
     /// Holds `key` once less. Whether it is gone now.
@@ -200,12 +178,6 @@ impl<K: Ord + Clone> Multiset<K> {
     }
 }
 
-impl<K: Ord> Default for Multiset<K> {
-    fn default() -> Self {
-        Self(OrdMap::default())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -213,7 +185,7 @@ mod tests {
     #[test]
     fn rounds_give_every_element_once() {
         for length in [0, 1, 2, 3, 100] {
-            let rounds: Vec<u32> = Rounds::new(0..length).collect();
+            let rounds: Vec<u32> = in_rounds(0..length).collect();
             assert!(rounds.iter().filter(|n| *n % 3 == 2).is_sorted());
             let mut sorted = rounds;
             sorted.sort_unstable();

@@ -67,6 +67,12 @@ pub struct Registration {
     pub checks: Vec<Check>,
 }
 
+impl From<Registration> for Operation {
+    fn from(registration: Registration) -> Self {
+        Self::Register(Box::new(registration))
+    }
+}
+
 impl Registration {
     fn has_rest(&self) -> bool {
         let service = self.service.as_ref();
@@ -187,10 +193,7 @@ fn deregistration(fields: &mut Decoder<'_>) -> Result<Deregistration, StoredErro
         0 => Deregistration::Node(node),
         1 => Deregistration::Service(node, fields.required()?),
         2 => Deregistration::Check(node, fields.required()?),
-        number => {
-            let (what, number) = ("kind of deregistration", number.into());
-            return Err(StoredError::Newer { what, number });
-        }
+        number => return Err(StoredError::newer("kind of deregistration", number)),
     })
 }
 

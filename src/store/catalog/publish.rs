@@ -1,6 +1,6 @@
 //! Turns what a batch has changed into new views, and publishes them in the slots of `index`.
 //!
-//! **Invariant**: only [`commit`] stores into slots and links them, so that the view in a slot is
+//! **Invariant**: only [`DnsIndex::commit`] stores into slots and links them, so that the view in a slot is
 //! always that of the published state.
 //! **Invariant**: at most one new view for each slot and batch.
 
@@ -10,11 +10,13 @@ use std::sync::Arc;
 use crate::types::{NodeName, Service, ServiceId, ServiceName};
 
 use super::edit::{Broken, Changes};
-use super::index::{DnsIndex, Links, Slot};
+use super::index::{DnsIndex, Links};
 use super::pace::Pace;
 use super::parallel;
-use super::state::{Catalog, NodeEntry, ServiceEntry};
-use super::view::{Eligibility, NodeView, ServiceView, eligibility};
+use super::service_view::ServiceView;
+use super::slot::Slot;
+use super::state::{Catalog, NodeEntry, ServiceEntry, eligibility};
+use super::view::{Eligibility, NodeView};
 
 impl DnsIndex {
     /// Publishes the views of `new` that differ from those of `old`; after an error, none.
@@ -24,21 +26,44 @@ impl DnsIndex {
         new: &Arc<Catalog>,
         changes: &Changes,
     ) -> Result<(), Broken> {
-        commit(self, prepare(old, new, changes)?, new);
+        let nodes = changes.nodes.iter();
+        let nodes = nodes
+            .filter_map(|name| node_update(old, new, name))
+            .collect();
+        let mut services = Vec::with_capacity(changes.instances.len());
+        let mut pace = Pace::default();
+        for (name, owners) in &changes.instances {
+            pace.step();
+            services.extend(service_update(old, new, name, owners)?);
+        }
+        self.commit(nodes, services, new);
         Ok(())
     }
 
     /// Publishes all views of `catalog` in an empty index.
     pub(in crate::store) fn fill(&self, catalog: &Arc<Catalog>) {
-        commit(self, whole(catalog), catalog);
+        let nodes = catalog.nodes().map(|entry| link_node(entry)).collect();
+        // Each instance asks for its node: a hash takes less than comparing names on the way down a tree.
+        let hosts = catalog.nodes().map(|entry| (&entry.node.name, entry));
+        let hosts: HashMap<_, _> = hosts.collect();
+        let services: Vec<_> = catalog.services().collect();
+        let services = parallel::map(&services, |entry| {
+            link_service(entry, |name| hosts.get(name).copied())
+        });
+        self.commit(nodes, services, catalog);
     }
-}
 
-/// New views, ready to be published.
-#[derive(Debug, Default)]
-struct Views {
-    nodes: Vec<Update<NodeView>>,
-    services: Vec<Update<ServiceView>>,
+    /// Publishes each slot's view before its link, and empties each slot before it is unlinked.
+    fn commit(
+        &self,
+        nodes: Vec<Update<NodeView>>,
+        services: Vec<Update<ServiceView>>,
+        catalog: &Arc<Catalog>,
+    ) {
+        store(&self.nodes, nodes);
+        store(&self.services, services);
+        self.state.store(Arc::clone(catalog));
+    }
 }
 
 /// What happens to one slot.
@@ -50,41 +75,6 @@ enum Update<V> {
     Store(Arc<Slot<V>>, Arc<V>),
     /// A name goes.
     Unlink(Box<[u8]>, Arc<Slot<V>>),
-}
-
-/// Computes the views of `new` that differ from those of `old`, which is published.
-fn prepare(old: &Catalog, new: &Catalog, changes: &Changes) -> Result<Views, Broken> {
-    let nodes = changes.nodes.iter();
-    let nodes = nodes
-        .filter_map(|name| node_update(old, new, name))
-        .collect();
-    let mut services = Vec::with_capacity(changes.instances.len());
-    let mut pace = Pace::default();
-    for (name, owners) in &changes.instances {
-        pace.step();
-        services.extend(service_update(old, new, name, owners)?);
-    }
-    Ok(Views { nodes, services })
-}
-
-/// The views of all that `state` has, where nothing is published yet.
-fn whole(state: &Catalog) -> Views {
-    let nodes = state.nodes().map(|entry| link_node(entry)).collect();
-    // Each instance asks for its node: a hash takes less than comparing names on the way down a tree.
-    let hosts = state.nodes().map(|entry| (&entry.node.name, entry));
-    let hosts: HashMap<_, _> = hosts.collect();
-    let services: Vec<_> = state.services().collect();
-    let services = parallel::map(&services, |entry| {
-        link_service(entry, |name| hosts.get(name).copied())
-    });
-    Views { nodes, services }
-}
-
-/// Publishes `views`: each slot's view before its link, each empty slot before it is unlinked.
-fn commit(dns: &DnsIndex, views: Views, catalog: &Arc<Catalog>) {
-    store(&dns.nodes, views.nodes);
-    store(&dns.services, views.services);
-    dns.state.store(Arc::clone(catalog));
 }
 
 fn store<V>(links: &Links<V>, updates: Vec<Update<V>>) {
@@ -124,7 +114,7 @@ fn link_service<'a>(
     entry: &ServiceEntry,
     node: impl Fn(&NodeName) -> Option<&'a Arc<NodeEntry>>,
 ) -> Update<ServiceView> {
-    let view = Arc::new(ServiceView::build(entry, node));
+    let view = Arc::new(entry.view(node));
     Update::Link(entry.name.folded(), Arc::clone(&entry.slot), view)
 }
 
@@ -143,7 +133,7 @@ fn service_update(
         return Ok(Some(link_service(entry, |name| new.nodes.get(name))));
     };
     let view = if is_mostly_new(entry, owners.len()) {
-        Some(ServiceView::build(entry, |name| new.nodes.get(name)))
+        Some(entry.view(|name| new.nodes.get(name)))
     } else {
         revise(&current, old, new, entry, owners)?
     };

@@ -14,15 +14,16 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 
 use crate::types::{
-    Check, CheckId, Index, Node, NodeId, NodeName, Service, ServiceId, ServiceName, Status,
+    CheckId, Index, Node, NodeId, NodeName, Rest, Service, ServiceId, ServiceName, Status,
 };
 
-use super::edit::{is_same_check, is_same_service};
-use super::index::Slot;
+use super::instance::{CheckEntry, CheckSummary, Instance};
 use super::keyed::{AddressEntry, ByCheckId, ById, ByOwner, Multiset, first};
 use super::keys::WatchKey;
+use super::service_view::ServiceView;
+use super::slot::Slot;
 use super::tally::Tally;
-use super::view::{CheckSummary, NodeView, ServiceView};
+use super::view::{Eligibility, Exclusion, NodeView, instance_view};
 
 /// A whole catalog at one index.
 #[derive(Clone, Debug, Default)]
@@ -83,6 +84,24 @@ pub struct NodeEntry {
 }
 
 impl NodeEntry {
+    /// Makes the entry of a node with nothing on it, created at `index`.
+    pub(super) fn new(node: Node, slot: Arc<Slot<NodeView>>, index: Index) -> Self {
+        Self {
+            view: Arc::new(NodeView::new(&node)),
+            node: Arc::new(node),
+            create_index: index,
+            modify_index: index,
+            services_index: index,
+            checks_index: index,
+            instances: OrdSet::new(),
+            checks: OrdSet::new(),
+            own_checks: OrdSet::new(),
+            standing: CheckSummary::GOOD,
+            doubted: false,
+            slot,
+        }
+    }
+
     /// Instances on this node, by id.
     pub fn instances(&self) -> impl Iterator<Item = &Arc<Instance>> {
         self.instances.iter().map(|ById(instance)| instance)
@@ -110,42 +129,6 @@ impl NodeEntry {
     }
 }
 
-/// A service instance with its checks.
-#[derive(Clone, Debug)]
-pub struct Instance {
-    /// Name of its node.
-    pub node: NodeName,
-    /// The registration.
-    pub service: Arc<Service>,
-    /// Its own checks, by id. (Those of the node are at the [`NodeEntry`].)
-    pub checks: Box<[Arc<CheckEntry>]>,
-    /// Index that created it.
-    pub create_index: Index,
-    /// Index that last changed the registration (not its checks).
-    pub modify_index: Index,
-}
-
-impl Instance {
-    /// Whether another registration says the same to the letter, with the same checks.
-    pub fn is_same(&self, other: &Self) -> bool {
-        let mut checks = self.checks.iter().zip(&other.checks);
-        is_same_service(&self.service, &other.service)
-            && self.checks.len() == other.checks.len()
-            && checks.all(|(left, right)| is_same_check(&left.check, &right.check))
-    }
-}
-
-/// A check with its indexes.
-#[derive(Clone, Debug)]
-pub struct CheckEntry {
-    /// The check.
-    pub check: Check,
-    /// Index that created it.
-    pub create_index: Index,
-    /// Index that last changed it.
-    pub modify_index: Index,
-}
-
 /// All instances of one service name.
 #[derive(Clone, Debug)]
 pub struct ServiceEntry {
@@ -161,6 +144,55 @@ pub struct ServiceEntry {
 }
 
 impl ServiceEntry {
+    /// A service without instances.
+    pub(super) fn new(name: ServiceName, slot: Arc<Slot<ServiceView>>, index: Index) -> Self {
+        Self {
+            name,
+            instances_index: index,
+            checks_index: index,
+            health_index: index,
+            instances: OrdSet::new(),
+            tags: Multiset::default(),
+            slot,
+        }
+    }
+
+    /// Makes the whole view for DNS; `node` finds the node of an instance.
+    pub(super) fn view<'a>(
+        &self,
+        node: impl Fn(&NodeName) -> Option<&'a Arc<NodeEntry>>,
+    ) -> ServiceView {
+        // An instance always has a node: see `edit`.
+        let part = |it: &Instance| Some(eligibility(node(&it.node)?, it));
+        let parts = self
+            .instances()
+            .filter_map(|it| Some((&*it.service, part(it)?)));
+        ServiceView::build(&self.name, self.len(), parts)
+    }
+
+    /// Takes names and tags from what is stored already where they are equal, so that they are in
+    /// memory once.
+    pub(super) fn share_parts(&self, service: &mut Service) {
+        let neighbour = self.instances.get_max();
+        self.share_with(neighbour.map(|ByOwner(neighbour)| neighbour), service);
+    }
+
+    /// The same, with all tags of `neighbour` if they are equal.
+    pub(super) fn share_with(&self, neighbour: Option<&Arc<Instance>>, service: &mut Service) {
+        if self.name.same_spelling(&service.name) {
+            service.name = self.name.clone();
+        }
+        let known = neighbour.and_then(|neighbour| neighbour.service.rest.as_ref());
+        Rest::share(&mut service.rest, known);
+        let neighbour = neighbour.filter(|neighbour| neighbour.service.tags == service.tags);
+        if let Some(neighbour) = neighbour {
+            service.tags = Arc::clone(&neighbour.service.tags);
+        } else {
+            let held = |tag: &Arc<str>| Arc::clone(self.tags.held(tag).unwrap_or(tag));
+            service.tags = service.tags.iter().map(held).collect();
+        }
+    }
+
     /// Instances by node name, then id.
     pub fn instances(&self) -> impl Iterator<Item = &Arc<Instance>> {
         self.instances.iter().map(|ByOwner(instance)| instance)
@@ -272,6 +304,41 @@ impl Catalog {
         Some(AddressOwner::Service(name.clone()))
     }
 
+    /// Number of nodes, in O(1) as all of these.
+    pub fn node_count(&self) -> usize {
+        self.nodes.len()
+    }
+
+    /// Number of service names.
+    pub fn service_count(&self) -> usize {
+        self.services.len()
+    }
+
+    /// Number of service instances.
+    pub fn instance_count(&self) -> u64 {
+        self.tally.instances
+    }
+
+    /// Octets of memory that all entries take, as the module `size` estimates them: equal on all
+    /// servers that have applied the same log.
+    pub fn octets(&self) -> u64 {
+        self.tally.octets
+    }
+
+    /// Number of nodes that are doubted.
+    pub fn doubted_count(&self) -> u64 {
+        self.tally.doubted
+    }
+
+    /// Number of checks with this status.
+    pub fn check_count(&self, status: Status) -> u64 {
+        match status {
+            Status::Passing => self.tally.passing,
+            Status::Warning => self.tally.warning,
+            Status::Critical => self.tally.critical,
+        }
+    }
+
     fn node_index(&self, name: &NodeName, index: impl Fn(&NodeEntry) -> Index) -> Index {
         let gone = match self.tables.node_extinction {
             Index::ZERO => self.tables.nodes,
@@ -296,4 +363,18 @@ pub enum AddressOwner {
     Node(NodeName),
     /// An instance of this service has it as its own address.
     Service(ServiceName),
+}
+
+/// What DNS needs of `instance`, which runs on `node`.
+///
+/// # Errors
+/// Why it is in no answer.
+pub fn eligibility(node: &NodeEntry, instance: &Instance) -> Eligibility {
+    let standing = node.standing.and(CheckSummary::of(&instance.checks));
+    match standing.worst {
+        _ if standing.maintenance => Err(Exclusion::Maintenance),
+        Status::Critical => Err(Exclusion::Critical),
+        Status::Passing => instance_view(&node.view, node.doubted, &instance.service, false),
+        Status::Warning => instance_view(&node.view, node.doubted, &instance.service, true),
+    }
 }

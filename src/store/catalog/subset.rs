@@ -9,6 +9,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use itertools::Itertools as _;
 
 use super::sequence::Sequence;
 use super::view::{Eligibility, Exclusion, Family, InstanceView};
@@ -19,9 +20,13 @@ pub struct Subset {
     trusted: Eligible,
     /// Those of doubted nodes; `None` where there are none.
     doubted: Option<Box<Eligible>>,
-    critical: usize,
-    maintenance: usize,
-    unencodable: usize,
+    /// Registered instances left out because a check is critical.
+    pub critical: usize,
+    /// Registered instances left out because they or their node are in maintenance. They are not
+    /// counted as critical.
+    pub maintenance: usize,
+    /// Instances left out and counted because they cannot be encoded.
+    pub unencodable: usize,
 }
 
 /// Instances without a critical check, sorted by family, warning, address, port, node and id: those
@@ -63,22 +68,6 @@ impl Subset {
         self.trusted.has(&matches) || doubted.is_some_and(|group| group.has(&matches))
     }
 
-    /// Registered instances left out because a check is critical.
-    pub fn critical(&self) -> usize {
-        self.critical
-    }
-
-    /// Registered instances left out because they or their node are in maintenance. They are not
-    /// counted as critical.
-    pub fn maintenance(&self) -> usize {
-        self.maintenance
-    }
-
-    /// Instances left out and counted because they cannot be encoded.
-    pub fn unencodable(&self) -> usize {
-        self.unencodable
-    }
-
     /// Instances that cannot be answered.
     pub fn excluded(&self) -> usize {
         self.critical + self.maintenance + self.unencodable
@@ -86,8 +75,11 @@ impl Subset {
 
     /// All instances, eligible or not.
     pub fn registered(&self) -> usize {
-        let doubted = self.doubted.as_ref().map_or(0, |group| group.len());
-        self.trusted.len() + doubted + self.excluded()
+        let doubted = self
+            .doubted
+            .as_ref()
+            .map_or(0, |group| group.instances.len());
+        self.trusted.instances.len() + doubted + self.excluded()
     }
 
     /// A whole subset from its members in any order.
@@ -120,7 +112,7 @@ impl Subset {
         match member {
             Ok(view) => {
                 self.group_of(view)?.remove(view)?;
-                self.doubted.take_if(|group| group.is_empty());
+                self.doubted.take_if(|group| group.instances.is_empty());
             }
             Err(exclusion) => {
                 let count = self.count_of(*exclusion);
@@ -181,14 +173,6 @@ impl Eligible {
         repeats + (both - self.dual.len()) + across
     }
 
-    fn len(&self) -> usize {
-        self.instances.len()
-    }
-
-    fn is_empty(&self) -> bool {
-        self.len() == 0
-    }
-
     /// Whether `matches` takes any.
     pub fn has(&self, matches: impl Fn(&InstanceView) -> bool) -> bool {
         self.instances.iter().any(|view| matches(view))
@@ -202,17 +186,14 @@ impl Eligible {
         }
         group.instances = views.into_iter().collect();
         for family in [Family::V4, Family::Both, Family::V6, Family::Host] {
-            let repeats = group.count_repeats(family);
-            if let Some(slot) = group.repeats.get_mut(family as usize) {
-                *slot = repeats;
-            }
+            group.repeats[family as usize] = group.count_repeats(family);
         }
         group
     }
 
     fn insert(&mut self, view: Arc<InstanceView>) {
         let place = self.search(&view).unwrap_or_else(|place| place);
-        *self.repeats_of(view.family()) += usize::from(self.has_address(&view, place));
+        self.repeats[view.family() as usize] += usize::from(self.has_address(&view, place));
         self.count(&view);
         self.instances.insert(place, view);
     }
@@ -221,7 +202,7 @@ impl Eligible {
         let place = self.search(view).ok()?;
         self.instances.remove(place);
         self.discount(view);
-        *self.repeats_of(view.family()) -= usize::from(self.has_address(view, place));
+        self.repeats[view.family() as usize] -= usize::from(self.has_address(view, place));
         Some(())
     }
 
@@ -283,30 +264,24 @@ impl Eligible {
             let range = self.range(family, warning);
             range.filter_map(|place| self.instances.get(place))
         };
-        let (mut passing, mut warning) = (in_range(false).peekable(), in_range(true).peekable());
-        let (mut last, mut repeats): (Option<&Arc<InstanceView>>, _) = (None, 0);
-        loop {
-            let next = match (passing.peek(), warning.peek()) {
-                (Some(left), Some(right)) if left.compare_record(right).is_gt() => warning.next(),
-                (Some(_), _) => passing.next(),
-                (None, _) => warning.next(),
-            };
-            let Some(next) = next else { return repeats };
-            let same = last.is_some_and(|last| last.compare_record(next).is_eq());
-            repeats += usize::from(same);
-            last = Some(next);
-        }
+        in_range(false)
+            .merge_by(in_range(true), |left, right| {
+                left.compare_record(right).is_le()
+            })
+            .tuple_windows()
+            .filter(|(last, next)| last.compare_record(next).is_eq())
+            .count()
     }
 
     fn count(&mut self, view: &InstanceView) {
-        *self.counts_of(view) += 1;
+        self.counts[group(view.family(), view.warning)] += 1;
         if let (Family::Both, Some(v6)) = (view.family(), view.v6) {
             *self.dual.entry(v6).or_insert(0) += 1;
         }
     }
 
     fn discount(&mut self, view: &InstanceView) {
-        *self.counts_of(view) -= 1;
+        self.counts[group(view.family(), view.warning)] -= 1;
         let (Family::Both, Some(v6)) = (view.family(), view.v6) else {
             return;
         };
@@ -314,14 +289,6 @@ impl Eligible {
             Some(count) if *count > 1 => *count -= 1,
             _ => drop(self.dual.remove(&v6)),
         }
-    }
-
-    fn counts_of(&mut self, view: &InstanceView) -> &mut usize {
-        &mut self.counts[group(view.family(), view.warning)]
-    }
-
-    fn repeats_of(&mut self, family: Family) -> &mut usize {
-        &mut self.repeats[family as usize]
     }
 }
 

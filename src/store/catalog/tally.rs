@@ -3,18 +3,18 @@
 
 use crate::types::{Node, Service, ServiceName, Status};
 
+use super::instance::CheckEntry;
 use super::size;
-use super::state::{Catalog, CheckEntry};
 
-/// Numbers of what is in a [`Catalog`], beside those that its tables know themselves.
+/// Numbers of what is in a catalog, beside those that its tables know themselves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Tally {
-    instances: u64,
-    passing: u64,
-    warning: u64,
-    critical: u64,
-    octets: u64,
-    doubted: u64,
+    pub(super) instances: u64,
+    pub(super) passing: u64,
+    pub(super) warning: u64,
+    pub(super) critical: u64,
+    pub(super) octets: u64,
+    pub(super) doubted: u64,
 }
 
 impl Tally {
@@ -72,41 +72,4 @@ fn step(figure: &mut u64, size: u64, added: bool) {
     } else {
         figure.saturating_sub(size)
     };
-}
-
-impl Catalog {
-    /// Number of nodes, in O(1) as all of these.
-    pub fn node_count(&self) -> usize {
-        self.nodes.len()
-    }
-
-    /// Number of service names.
-    pub fn service_count(&self) -> usize {
-        self.services.len()
-    }
-
-    /// Number of service instances.
-    pub fn instance_count(&self) -> u64 {
-        self.tally.instances
-    }
-
-    /// Octets of memory that all entries take, as the module `size` estimates them: equal on all
-    /// servers that have applied the same log.
-    pub fn octets(&self) -> u64 {
-        self.tally.octets
-    }
-
-    /// Number of nodes that are doubted.
-    pub fn doubted_count(&self) -> u64 {
-        self.tally.doubted
-    }
-
-    /// Number of checks with this status.
-    pub fn check_count(&self, status: Status) -> u64 {
-        match status {
-            Status::Passing => self.tally.passing,
-            Status::Warning => self.tally.warning,
-            Status::Critical => self.tally.critical,
-        }
-    }
 }

@@ -1,4 +1,4 @@
-//! What DNS needs of nodes, instances and services, computed from the state.
+//! The views of nodes and instances for DNS.
 //!
 //! Owns which addresses, target, weight and standing an instance has; `subset` keeps the views in
 //! order, `publish` decides when to make new ones.
@@ -7,16 +7,9 @@ use std::cmp::Ordering;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use imbl::OrdMap;
+use crate::types::{Address, Node, NodeName, Service, ServiceId};
 
-use crate::types::{Address, Node, NodeName, Service, ServiceId, ServiceName, Status};
-
-use super::index::with_reversed_end;
 use super::rdata;
-use super::state::{CheckEntry, Instance, NodeEntry, ServiceEntry};
-#[cfg(doc)]
-use super::subset::Eligible;
-use super::subset::Subset;
 
 /// What DNS needs of a node.
 #[derive(Debug)]
@@ -51,7 +44,7 @@ pub enum Target {
     Host(Box<[u8]>),
 }
 
-/// Which address records an instance can give. The order is that of [`Eligible::instances`].
+/// Which address records an instance can give. The order is that of `Eligible::instances`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Family {
     /// Only A.
@@ -85,31 +78,8 @@ pub struct InstanceView {
     pub weight: u16,
     /// Whether any check of it or of its node warns.
     pub warning: bool,
-    /// Whether its node is doubted: see [`NodeEntry::doubted`].
+    /// Whether its node is doubted: see [`super::NodeEntry::doubted`].
     pub doubted: bool,
-}
-
-/// What DNS needs of one service.
-#[derive(Clone, Debug)]
-pub struct ServiceView {
-    /// Name in registered spelling.
-    pub name: ServiceName,
-    /// All instances.
-    pub all: Subset,
-    /// Instances by tag: in ASCII lower case and reversed, so that tags with an equal end stand
-    /// side by side.
-    by_tag: OrdMap<Box<[u8]>, Arc<Subset>>,
-}
-
-/// Longest tag that a question can name, in octets: with a zone below it, it would be shorter still
-/// (RFC 1035 §2.3.4).
-const TAG_OCTETS_MAX: usize = 253;
-
-/// What checks say together.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct CheckSummary {
-    worst: Status,
-    maintenance: bool,
 }
 
 /// Why a registered instance is in no answer.
@@ -194,7 +164,7 @@ impl InstanceView {
         }
     }
 
-    /// Order of [`Eligible::instances`].
+    /// Order of `Eligible::instances`.
     pub(super) fn compare(&self, other: &Self) -> Ordering {
         (self.family(), self.warning)
             .cmp(&(other.family(), other.warning))
@@ -204,7 +174,7 @@ impl InstanceView {
             .then_with(|| self.id.cmp(&other.id))
     }
 
-    fn is_same(&self, other: &Self) -> bool {
+    pub(super) fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.node, &other.node)
             && self.id.same_spelling(&other.id)
             && self.tags == other.tags
@@ -255,53 +225,13 @@ fn v6_of(address: &Address) -> Option<Ipv6Addr> {
     }
 }
 
-impl CheckSummary {
-    /// Nothing is wrong.
-    const GOOD: Self = Self {
-        worst: Status::Passing,
-        maintenance: false,
-    };
-
-    /// What `checks` say together.
-    pub(super) fn of<'a>(checks: impl IntoIterator<Item = &'a Arc<CheckEntry>>) -> Self {
-        let standings = checks.into_iter().map(|entry| {
-            let worst = entry.check.status;
-            let maintenance = worst == Status::Critical && entry.check.is_maintenance();
-            Self { worst, maintenance }
-        });
-        standings.fold(Self::GOOD, Self::and)
-    }
-
-    fn and(self, other: Self) -> Self {
-        Self {
-            worst: self.worst.max(other.worst),
-            maintenance: self.maintenance || other.maintenance,
-        }
-    }
-}
-
-impl Default for CheckSummary {
-    fn default() -> Self {
-        Self::GOOD
-    }
-}
-
-/// What DNS needs of `instance`, which runs on `node`.
-///
-/// # Errors
-/// Why it is in no answer.
-pub fn eligibility(node: &NodeEntry, instance: &Instance) -> Eligibility {
-    let standing = node.standing.and(CheckSummary::of(&instance.checks));
-    match standing.worst {
-        _ if standing.maintenance => Err(Exclusion::Maintenance),
-        Status::Critical => Err(Exclusion::Critical),
-        Status::Passing => instance_view(node, &instance.service, false),
-        Status::Warning => instance_view(node, &instance.service, true),
-    }
-}
-
-fn instance_view(entry: &NodeEntry, service: &Service, warning: bool) -> Eligibility {
-    let node = &entry.view;
+/// Makes the view of an instance without a critical check.
+pub(super) fn instance_view(
+    node: &Arc<NodeView>,
+    doubted: bool,
+    service: &Service,
+    warning: bool,
+) -> Eligibility {
     let tagged = |label| Some(&service.tagged_addresses.as_ref()?.get(label)?.address);
     let own = Addresses::new(&service.address, tagged("lan_ipv4"), tagged("lan_ipv6"));
     let host = service.address.host();
@@ -326,7 +256,7 @@ fn instance_view(entry: &NodeEntry, service: &Service, warning: bool) -> Eligibi
             service.weights.passing
         },
         warning,
-        doubted: entry.doubted,
+        doubted,
         node: Arc::clone(node),
     };
     let without_labels = view.target == Target::Node && node.labels.is_none();
@@ -335,132 +265,4 @@ fn instance_view(entry: &NodeEntry, service: &Service, warning: bool) -> Eligibi
         return Err(Exclusion::Unencodable);
     }
     Ok(Arc::new(view))
-}
-
-impl ServiceView {
-    /// Instances with this tag (ASCII lower case, dots included); `None` if no registered instance
-    /// has it.
-    pub fn tagged(&self, folded: &[u8]) -> Option<&Subset> {
-        let mut reversed = [0; TAG_OCTETS_MAX];
-        let reversed = reversed.get_mut(..folded.len())?;
-        reversed.copy_from_slice(folded);
-        reversed.reverse();
-        self.by_tag.get(&*reversed).map(|subset| &**subset)
-    }
-
-    /// Whether some dotted tag ends in `.` + `folded`: an empty non-terminal below the service.
-    pub fn is_tag_suffix(&self, folded: &[u8]) -> bool {
-        with_reversed_end(folded, |end| {
-            let next = self.by_tag.get_next(end);
-            next.is_some_and(|(tag, _)| tag.starts_with(end))
-        })
-    }
-
-    /// The view of a whole service, made from nothing; `node` finds nodes.
-    pub(super) fn build<'a>(
-        service: &ServiceEntry,
-        node: impl Fn(&NodeName) -> Option<&'a Arc<NodeEntry>>,
-    ) -> Self {
-        let mut all = Vec::with_capacity(service.len());
-        let mut by_tag = std::collections::BTreeMap::<_, Vec<_>>::new();
-        for instance in service.instances() {
-            // An instance always has a node: see `edit`.
-            let Some(node) = node(&instance.node) else {
-                continue;
-            };
-            let eligibility = eligibility(node, instance);
-            for tag in tag_keys(&instance.service.tags) {
-                by_tag.entry(tag).or_default().push(eligibility.clone());
-            }
-            all.push(eligibility);
-        }
-        let by_tag = by_tag.into_iter();
-        Self {
-            name: service.name.clone(),
-            all: Subset::build(all),
-            by_tag: by_tag
-                .map(|(tag, members)| (tag, Arc::new(Subset::build(members))))
-                .collect(),
-        }
-    }
-
-    /// Replaces one instance's part, `None` meaning that the instance does not exist. Whether
-    /// anything changed; `None` if `old` is not in this view.
-    pub(super) fn replace(
-        &mut self,
-        old: Option<(&Service, Eligibility)>,
-        new: Option<(&Service, Eligibility)>,
-    ) -> Option<bool> {
-        let same = match (&old, &new) {
-            (None, None) => true,
-            (Some((_, Ok(old))), Some((_, Ok(new)))) => old.is_same(new),
-            (Some((before, Err(old))), Some((after, Err(new)))) => {
-                old == new && before.tags == after.tags
-            }
-            _ => false,
-        };
-        if same {
-            return Some(false);
-        }
-        if let (Some((before, Ok(old))), Some((after, Ok(new)))) = (&old, &new)
-            && old.doubted == new.doubted
-            && old.compare(new).is_eq()
-            && before.tags == after.tags
-        {
-            return self.renew(after, new).map(|()| true);
-        }
-        if let Some((service, eligibility)) = old {
-            self.remove(service, &eligibility)?;
-        }
-        if let Some((service, eligibility)) = new {
-            self.insert(service, &eligibility);
-        }
-        Some(true)
-    }
-
-    /// Puts another view of an instance in its old place.
-    fn renew(&mut self, service: &Service, view: &Arc<InstanceView>) -> Option<()> {
-        self.all.renew(view)?;
-        for tag in tag_keys(&service.tags) {
-            Arc::make_mut(self.by_tag.get_mut(&tag)?).renew(view)?;
-        }
-        Some(())
-    }
-
-    fn insert(&mut self, service: &Service, eligibility: &Eligibility) {
-        self.all.insert(eligibility.clone());
-        for tag in tag_keys(&service.tags) {
-            let subset = self.by_tag.entry(tag).or_default();
-            Arc::make_mut(subset).insert(eligibility.clone());
-        }
-    }
-
-    fn remove(&mut self, service: &Service, eligibility: &Eligibility) -> Option<()> {
-        self.all.remove(eligibility)?;
-        for tag in tag_keys(&service.tags) {
-            let subset = Arc::make_mut(self.by_tag.get_mut(&tag)?);
-            subset.remove(eligibility)?;
-            if subset.registered() == 0 {
-                self.by_tag.remove(&tag);
-            }
-        }
-        Some(())
-    }
-
-    #[cfg(test)]
-    pub(super) fn subsets(&self) -> impl Iterator<Item = (&[u8], &Subset)> {
-        self.by_tag.iter().map(|(tag, subset)| (&**tag, &**subset))
-    }
-}
-
-/// The keys of an instance's tags in a view: each once, without those that no question can name.
-fn tag_keys(tags: &[Arc<str>]) -> Vec<Box<[u8]>> {
-    let mut keys: Vec<Box<[u8]>> = tags
-        .iter()
-        .filter(|tag| tag.len() <= TAG_OCTETS_MAX)
-        .map(|tag| tag.bytes().rev().map(|o| o.to_ascii_lowercase()).collect())
-        .collect();
-    keys.sort_unstable();
-    keys.dedup();
-    keys
 }

@@ -1,8 +1,9 @@
 //! The coordinates of nodes. A coordinate goes with its node, and follows it to a new name.
 
+use super::catalog::snapshot::NodeAnnex;
 use super::catalog::{Catalog, NodeEvent};
 use super::change::{At, Names};
-use super::stored::{Decoder, Encoder, Stored, StoredError};
+use super::stored::{Decoder, Encoder, Record, Stored, StoredError, record};
 use super::table::{Row, Table};
 use crate::types::{Coordinate, NodeName};
 
@@ -65,50 +66,60 @@ impl Coordinates {
     }
 }
 
-pub(super) fn key(node: &NodeName) -> String {
+/// Snapshots have coordinates with their nodes, as before they had a table, so that earlier builds can
+/// read a snapshot during an upgrade.
+impl NodeAnnex for Coordinates {
+    fn put_head(&self, fields: &mut Record<'_>) {
+        fields.required(&(self.changed, self.removed));
+    }
+
+    fn take_head(&mut self, fields: &mut Decoder<'_>) -> Result<(), StoredError> {
+        (self.changed, self.removed) = fields.required()?;
+        Ok(())
+    }
+
+    fn put_row(&self, node: &NodeName, fields: &mut Record<'_>) {
+        let row = self.of(node);
+        fields.field(&row.map(|row| (row.value.coordinate, row.modify_index)));
+    }
+
+    fn take_row(&mut self, node: &NodeName, fields: &mut Decoder<'_>) -> Result<(), StoredError> {
+        if let Some((coordinate, index)) = fields.field()? {
+            let node = node.clone();
+            self.restore(&key(&node), Location { node, coordinate }, index);
+        }
+        Ok(())
+    }
+}
+
+fn key(node: &NodeName) -> String {
     node.as_str().to_ascii_lowercase()
 }
 
-impl Stored for Coordinate {
+impl Stored for [f64; Coordinate::DIMENSIONS] {
     fn put(&self, out: &mut Encoder) {
-        out.record(|fields| {
-            for number in &self.vector {
-                fields.required(number);
-            }
-            fields.required(&self.error);
-            fields.required(&self.adjustment);
-            fields.required(&self.height);
-        });
+        for number in self {
+            number.put(out);
+        }
     }
+
     fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-        from.record("octets after the last field of a coordinate", |fields| {
-            let mut vector = [0.0; Self::DIMENSIONS];
-            for number in &mut vector {
-                *number = fields.required()?;
-            }
-            Ok(Self {
-                vector,
-                error: fields.required()?,
-                adjustment: fields.required()?,
-                height: fields.required()?,
-            })
-        })
+        let mut vector = Self::default();
+        for number in &mut vector {
+            *number = from.required()?;
+        }
+        Ok(vector)
     }
 }
 
-impl Stored for Location {
-    fn put(&self, out: &mut Encoder) {
-        out.record(|fields| {
-            fields.required(&self.node);
-            fields.required(&self.coordinate);
-        });
-    }
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-        from.record("octets after the last field of a location", |fields| {
-            Ok(Self {
-                node: fields.required()?,
-                coordinate: fields.required()?,
-            })
-        })
-    }
-}
+record!(Coordinate, "octets after the last field of a coordinate" {
+    vector: required,
+    error: required,
+    adjustment: required,
+    height: required,
+});
+
+record!(Location, "octets after the last field of a location" {
+    node: required,
+    coordinate: required,
+});

@@ -54,11 +54,20 @@ impl<'a, W: io::Write> ChunkWriter<'a, W> {
         section: Section,
         fill: impl FnOnce(&mut Record<'_>),
     ) -> io::Result<()> {
+        self.put(section, |out| out.record(fill))
+    }
+
+    /// Adds an entry, which `put` writes as one record.
+    pub(super) fn put(
+        &mut self,
+        section: Section,
+        put: impl FnOnce(&mut Encoder),
+    ) -> io::Result<()> {
         if section != self.section {
             self.flush()?;
             self.section = section;
         }
-        self.pending.record(fill);
+        put(&mut self.pending);
         while self.pending.len() >= CHUNK_OCTETS_MAX {
             self.chunk(CHUNK_OCTETS_MAX)?;
         }
@@ -157,12 +166,11 @@ impl<'a, R: Read> ChunkReader<'a, R> {
 
         newer("section of the snapshot", number, !is_known(number))?;
         newer("version of a section", version, version != VERSION)?;
-        match Some(number).filter(|next| *next == section || *next > section && start == 0) {
-            Some(next) => Ok(next),
-            None => Err(SnapshotError::Broken {
-                what: "a section ends within an entry, or comes too late",
-            }),
+        if number == section || number > section && start == 0 {
+            return Ok(number);
         }
+        let what = "a section ends within an entry, or comes too late";
+        Err(SnapshotError::Broken { what })
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], SnapshotError> {
@@ -184,9 +192,7 @@ impl<'a, R: Read> ChunkReader<'a, R> {
         }
         Ok(())
     }
-}
 
-impl<R> ChunkReader<'_, R> {
     /// An entry in the chunk in hand is wrong.
     pub(super) fn failed(&self, cause: StoredError) -> SnapshotError {
         match cause {

@@ -55,28 +55,8 @@ impl From<Broken> for SnapshotError {
 pub(in crate::store) const SHORT: &str = "it does not hold what its end says";
 
 /// Why an entry is of no use.
+#[derive(derive_more::From)]
 pub(in crate::store) enum EntryError {
     Stored(StoredError),
     Broken(Broken),
-}
-
-impl From<StoredError> for EntryError {
-    fn from(error: StoredError) -> Self {
-        Self::Stored(error)
-    }
-}
-
-impl From<Broken> for EntryError {
-    fn from(broken: Broken) -> Self {
-        Self::Broken(broken)
-    }
-}
-
-impl EntryError {
-    pub(super) fn tell(self, failed: impl FnOnce(StoredError) -> SnapshotError) -> SnapshotError {
-        match self {
-            Self::Stored(cause) => failed(cause),
-            Self::Broken(broken) => broken.into(),
-        }
-    }
 }

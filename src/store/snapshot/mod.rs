@@ -15,12 +15,12 @@ use std::sync::mpsc;
 use std::thread;
 
 use self::chunks::{ChunkReader, ChunkWriter, END, Section};
-use self::error::SHORT;
 pub use self::error::SnapshotError;
+use self::error::{EntryError, SHORT};
 use super::State;
 use super::change::Broken;
 use super::first_sections::{self, Entry, EntryDecoder, StateBuilder};
-use super::stored::Decoder;
+use super::stored::{Decoder, Stored as _};
 
 /// Lowest number of a table with a section of its own.
 const OWN_SECTION: Section = 16;
@@ -38,7 +38,7 @@ pub fn write(state: &State, out: &mut impl io::Write) -> io::Result<()> {
             chunks.entry(table.number(), fill)
         })?;
     }
-    chunks.entry(END, |fields| counts.put(fields))?;
+    chunks.put(END, |out| counts.put(out))?;
     chunks.finish()
 }
 
@@ -61,18 +61,12 @@ pub fn read(input: &mut (impl io::Read + Send)) -> Result<State, SnapshotError> 
             })
             .ok()?;
         let mut reading = StateBuilder::default();
-        let read = queue
-            .iter()
-            .flatten()
-            .try_for_each(|entry| reading.entry(entry));
+        let read = queue.iter().try_for_each(|portion| reading.add(portion));
         // Who decodes ends where nobody wants more.
         drop(queue);
         let decoded = decoding.join().unwrap_or_else(|panic| resume_unwind(panic));
-        Some(
-            read.map_err(SnapshotError::from)
-                .and(decoded)
-                .and_then(|later| reading.finish(later)),
-        )
+        let decoded = read.map_err(SnapshotError::from).and(decoded);
+        Some(decoded.and_then(|later| reading.finish(later)))
     });
     both.unwrap_or_else(|| read_alone(input))
 }
@@ -82,9 +76,7 @@ pub(super) fn read_alone(input: &mut impl io::Read) -> Result<State, SnapshotErr
     let mut reading = StateBuilder::default();
     let mut read = Ok(());
     let decoded = decode(input, |portion| {
-        read = portion
-            .into_iter()
-            .try_for_each(|entry| reading.entry(entry));
+        read = reading.add(portion);
         read.is_ok()
     });
     read?;
@@ -107,18 +99,19 @@ fn decode(
         section = chunks.next(&mut pending, section, |number| {
             first_sections::has(number) || later.tables().any(|table| table.number() == number)
         })?;
-        let mut table = later
-            .tables_mut()
-            .find(|table| section >= OWN_SECTION && table.number() == section);
+        let failed = |cause| chunks.failed(cause);
         let mut from = Decoder::new(&pending, 0);
-        while let Some(mut entry) = from.whole_record().map_err(|cause| chunks.failed(cause))? {
-            if let Some(table) = &mut table {
-                table
-                    .load(&mut entry)
-                    .map_err(|cause| chunks.failed(cause))?;
+        while let Some(mut entry) = from.whole_record().map_err(failed)? {
+            if section >= OWN_SECTION
+                && let Some(table) = later.tables_mut().find(|it| it.number() == section)
+            {
+                table.load(&mut entry).map_err(failed)?;
             }
-            let taken = decoding.take(section, entry);
-            taken.map_err(|error| error.tell(|cause| chunks.failed(cause)))?;
+            let taken = decoding.take(section, &mut entry, later.annex_mut());
+            taken.map_err(|error| match error {
+                EntryError::Stored(cause) => failed(cause),
+                EntryError::Broken(broken) => broken.into(),
+            })?;
         }
         let done = pending.len() - from.len();
         pending.drain(..done);
@@ -140,7 +133,7 @@ impl State {
     /// Never: nothing is written to what could fail.
     pub fn digest(&self) -> u64 {
         let state = first_sections::comparable(self);
-        let mut digest = Digest::default();
+        let mut digest = Digest(Digest::OFFSET_BASIS);
         write(&state, &mut digest).expect("counting octets together does not fail");
         digest.0
     }
@@ -150,10 +143,8 @@ impl State {
 #[derive(Debug)]
 struct Digest(u64);
 
-impl Default for Digest {
-    fn default() -> Self {
-        Self(0xcbf2_9ce4_8422_2325)
-    }
+impl Digest {
+    const OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
 }
 
 impl io::Write for Digest {

@@ -316,7 +316,7 @@ fn seen(reader: &Reader, name: &ServiceName) -> Option<Vec<String>> {
     seen.sort();
     seen.push(format!(
         "{} critical of {}",
-        view.all.critical(),
+        view.all.critical,
         view.all.registered()
     ));
     Some(seen)

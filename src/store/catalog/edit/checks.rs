@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use imbl::OrdSet;
 
+use crate::store::catalog::instance::{CheckEntry, CheckSummary, Instance, is_same_check};
 use crate::store::catalog::keyed::{ByCheckId, ById};
 use crate::store::catalog::pace::Pace;
-use crate::store::catalog::state::{CheckEntry, Instance, NodeEntry};
-use crate::store::catalog::view::CheckSummary;
+use crate::store::catalog::state::NodeEntry;
 use crate::types::{Check, CheckId, NodeName, Rest};
 
 use super::{Broken, Edit, Touch};
@@ -68,12 +68,10 @@ impl Edit<'_> {
         new: Option<&Arc<CheckEntry>>,
     ) -> Result<(), Broken> {
         let index = self.index;
-        for (check, added) in old
-            .map(|old| (old, false))
-            .into_iter()
-            .chain(new.map(|new| (new, true)))
-        {
-            self.state.tally.count_check(check, added);
+        for (check, added) in [(old, false), (new, true)] {
+            if let Some(check) = check {
+                self.state.tally.count_check(check, added);
+            }
         }
         let entry = self.node_mut(node)?;
         entry.checks_index = index;
@@ -162,13 +160,4 @@ fn with_check(
         checks: checks.into(),
         ..instance.clone()
     })
-}
-
-/// Equal to the letter: the id of the service also compares by its spelling here.
-pub(in crate::store::catalog) fn is_same_check(left: &Check, right: &Check) -> bool {
-    let same_service = match (&left.service_id, &right.service_id) {
-        (Some(left), Some(right)) => left.same_spelling(right),
-        (left, right) => left == right,
-    };
-    same_service && left == right
 }

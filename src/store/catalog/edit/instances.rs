@@ -2,15 +2,11 @@
 
 use std::sync::Arc;
 
-use imbl::OrdSet;
-
-use crate::store::catalog::index::Slot;
-use crate::store::catalog::keyed::{AddressEntry, ByCheckId, ById, ByOwner, Multiset};
+use crate::store::catalog::instance::{CheckEntry, Instance, distinct, is_same_service};
+use crate::store::catalog::keyed::{AddressEntry, ByCheckId, ById, ByOwner};
 use crate::store::catalog::keys::WatchKey;
-use crate::store::catalog::state::{CheckEntry, Instance, ServiceEntry};
-use crate::store::catalog::tally::Tally;
-use crate::store::catalog::view::ServiceView;
-use crate::types::{Check, Index, NodeName, Rest, Service, ServiceId, ServiceName};
+use crate::store::catalog::state::ServiceEntry;
+use crate::types::{Check, NodeName, Service, ServiceId};
 
 use super::{Broken, Edit, Touch};
 
@@ -46,10 +42,7 @@ impl Edit<'_> {
                 && old.service.tags == new.service.tags;
             !old.checks.is_empty() && !same
         });
-        let touch = Touch {
-            checks,
-            ..Touch::INSTANCES
-        };
+        let touch = Touch::instances(checks);
         if let Some(old) = &old {
             self.state.tally.count_instance(&old.service, false);
         }
@@ -89,10 +82,7 @@ impl Edit<'_> {
         for check in &checks {
             self.state.tally.count_check(check, true);
         }
-        let touch = Touch {
-            checks: !checks.is_empty(),
-            ..Touch::INSTANCES
-        };
+        let touch = Touch::instances(!checks.is_empty());
         let entry = self.touch_host(node, touch.checks)?;
         for check in &checks {
             entry.checks.insert(ByCheckId(Arc::clone(check)));
@@ -117,10 +107,7 @@ impl Edit<'_> {
         let Some(old) = self.node(node)?.instance(id).cloned() else {
             return Ok(());
         };
-        let touch = Touch {
-            checks: !old.checks.is_empty(),
-            ..Touch::INSTANCES
-        };
+        let touch = Touch::instances(!old.checks.is_empty());
         let entry = self.touch_host(node, touch.checks)?;
         entry.instances.remove(id);
         for check in &old.checks {
@@ -173,12 +160,16 @@ impl Edit<'_> {
         entry.instances.insert(ByOwner(Arc::clone(new)));
         entry.touch(index, touch);
         if touch.instances {
-            let lists = Lists {
-                tags: &mut self.state.tags,
-                addresses: &mut self.state.service_addresses,
-                tally: &mut self.state.tally,
-            };
-            lists.enlist(entry, &new.service);
+            for tag in distinct(&new.service.tags) {
+                if entry.tags.add(Arc::clone(tag)) {
+                    self.state.tags.add(tag.to_ascii_lowercase().into());
+                    self.state.tally.count_tag(tag, true);
+                }
+            }
+            if let Some(ip) = new.service.address.ip() {
+                let owner = AddressEntry::new(ip, entry.name.clone());
+                self.state.service_addresses.add(owner);
+            }
         }
         self.announce(name, touch);
         self.mark(new);
@@ -220,90 +211,12 @@ impl Edit<'_> {
             self.state.tally.count_service(name, false);
             self.state.services.remove(name);
             self.state.tables.service_extinction = self.index;
-            let all = Touch {
-                instances: true,
-                checks: true,
-            };
-            self.announce(name, all);
+            self.announce(name, Touch::instances(true));
         }
         self.announce(name, touch);
         self.mark(old);
         Ok(())
     }
-}
-
-impl ServiceEntry {
-    /// A service without instances.
-    pub(super) fn new(name: ServiceName, slot: Arc<Slot<ServiceView>>, index: Index) -> Self {
-        Self {
-            name,
-            instances_index: index,
-            checks_index: index,
-            health_index: index,
-            instances: OrdSet::new(),
-            tags: Multiset::default(),
-            slot,
-        }
-    }
-
-    /// Takes names and tags from what is stored already where they are equal, so that they are in
-    /// memory once.
-    pub(super) fn share_parts(&self, service: &mut Service) {
-        let neighbour = self.instances.get_max();
-        self.share_with(neighbour.map(|ByOwner(neighbour)| neighbour), service);
-    }
-
-    /// The same, with all tags of `neighbour` if they are equal.
-    pub(super) fn share_with(&self, neighbour: Option<&Arc<Instance>>, service: &mut Service) {
-        if self.name.same_spelling(&service.name) {
-            service.name = self.name.clone();
-        }
-        let known = neighbour.and_then(|neighbour| neighbour.service.rest.as_ref());
-        Rest::share(&mut service.rest, known);
-        let neighbour = neighbour.filter(|neighbour| neighbour.service.tags == service.tags);
-        if let Some(neighbour) = neighbour {
-            service.tags = Arc::clone(&neighbour.service.tags);
-        } else {
-            let held = |tag: &Arc<str>| Arc::clone(self.tags.held(tag).unwrap_or(tag));
-            service.tags = service.tags.iter().map(held).collect();
-        }
-    }
-}
-
-/// Lists of the whole catalog that lead to services.
-struct Lists<'a> {
-    tags: &'a mut Multiset<Arc<str>>,
-    addresses: &'a mut Multiset<AddressEntry<ServiceName>>,
-    tally: &'a mut Tally,
-}
-
-impl Lists<'_> {
-    /// Lists the tags and the address of an instance that its service has taken in.
-    fn enlist(self, entry: &mut ServiceEntry, service: &Service) {
-        for tag in distinct(&service.tags) {
-            if entry.tags.add(Arc::clone(tag)) {
-                self.tags.add(tag.to_ascii_lowercase().into());
-                self.tally.count_tag(tag, true);
-            }
-        }
-        if let Some(ip) = service.address.ip() {
-            let owner = AddressEntry::new(ip, entry.name.clone());
-            self.addresses.add(owner);
-        }
-    }
-}
-
-/// Equal to the letter: names and ids also compare by their spelling here.
-pub(in crate::store::catalog) fn is_same_service(left: &Service, right: &Service) -> bool {
-    left.id.same_spelling(&right.id) && left.name.same_spelling(&right.name) && left == right
-}
-
-/// Each tag once. Sorted, since a registration may bring very many.
-pub(super) fn distinct(tags: &[Arc<str>]) -> Vec<&Arc<str>> {
-    let mut distinct: Vec<&Arc<str>> = tags.iter().collect();
-    distinct.sort_unstable();
-    distinct.dedup();
-    distinct
 }
 
 #[cfg(test)]

@@ -8,17 +8,14 @@ use std::sync::Arc;
 
 use crate::types::{Index, NodeName, ServiceId, ServiceName};
 
+use super::instance::Instance;
 use super::keys::WatchKey;
-use super::state::{Catalog, Instance, NodeEntry, ServiceEntry};
-
-pub(super) mod build;
+use super::state::{Catalog, NodeEntry, ServiceEntry};
 
 mod checks;
 mod instances;
 mod nodes;
 
-pub(super) use self::checks::is_same_check;
-pub(super) use self::instances::is_same_service;
 pub(super) use crate::store::change::Broken;
 
 /// What a batch has touched: nothing outside of it differs from the published state.
@@ -134,10 +131,6 @@ impl Edit<'_> {
 }
 
 impl Touch {
-    const INSTANCES: Self = Self {
-        instances: true,
-        checks: false,
-    };
     const CHECKS: Self = Self {
         instances: false,
         checks: true,
@@ -146,6 +139,14 @@ impl Touch {
         instances: false,
         checks: false,
     };
+
+    /// A change of instances, which reads of their checks see too if `checks`.
+    fn instances(checks: bool) -> Self {
+        Self {
+            instances: true,
+            checks,
+        }
+    }
 }
 
 impl ServiceEntry {

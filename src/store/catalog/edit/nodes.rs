@@ -2,39 +2,22 @@
 
 use std::sync::Arc;
 
-use imbl::OrdSet;
-
+use crate::store::catalog::instance::Instance;
 use crate::store::catalog::keyed::{AddressEntry, ById};
 use crate::store::catalog::keys::WatchKey;
-use crate::store::catalog::state::{Catalog, Instance, NodeEntry};
-use crate::store::catalog::view::{CheckSummary, NodeView};
-use crate::types::{Node, NodeName};
+use crate::store::catalog::slot::Slot;
+use crate::store::catalog::state::{Catalog, NodeEntry};
+use crate::store::catalog::view::NodeView;
+use crate::types::{Index, Node, NodeName};
 
 use super::{Broken, Edit, NodeEvent, Touch};
 
 impl Edit<'_> {
     /// Adds a node that is not there.
     pub(in crate::store::catalog) fn add_node(&mut self, node: Node) {
-        let known = self.published.nodes.get(&node.name);
-        let slot = known.map_or_else(Arc::default, |entry| Arc::clone(&entry.slot));
-        let (node, index) = (Arc::new(node), self.index);
-        let entry = NodeEntry {
-            view: Arc::new(NodeView::new(&node)),
-            create_index: index,
-            modify_index: index,
-            services_index: index,
-            checks_index: index,
-            instances: OrdSet::new(),
-            checks: OrdSet::new(),
-            own_checks: OrdSet::new(),
-            standing: CheckSummary::default(),
-            doubted: false,
-            slot,
-            node: Arc::clone(&node),
-        };
-        self.insert_node(entry);
-        let checks = WatchKey::NodeChecks(node.name.clone());
-        self.changes.keys.push(checks);
+        let name = node.name.clone();
+        self.insert_node(NodeEntry::new(node, self.slot_of(&name), self.index));
+        self.changes.keys.push(WatchKey::NodeChecks(name));
     }
 
     /// Replaces a stored node of the same name, unless it is equal.
@@ -46,14 +29,11 @@ impl Edit<'_> {
         }
         let mut entry = NodeEntry::clone(entry);
         self.unlist_node(&entry.node);
-        entry.modify_index = self.index;
-        entry.services_index = self.index;
-        entry.node = Arc::new(node);
-        entry.view = Arc::new(NodeView::new(&entry.node));
+        entry.set_node(node, self.index);
         let hosted: Vec<_> = entry.instances().cloned().collect();
         self.insert_node(entry);
         for instance in hosted {
-            self.touch_service(&instance.service.name, Touch::INSTANCES)?;
+            self.touch_service(&instance.service.name, Touch::instances(false))?;
             self.mark(&instance);
         }
         Ok(())
@@ -72,8 +52,7 @@ impl Edit<'_> {
         self.unlist_node(&entry.node);
         if other_name {
             self.leave_name(old);
-            let known = self.published.nodes.get(&name);
-            entry.slot = known.map_or_else(Arc::default, |known| Arc::clone(&known.slot));
+            entry.slot = self.slot_of(&name);
         }
         if other_name || has_checks {
             entry.checks_index = self.index;
@@ -87,20 +66,13 @@ impl Edit<'_> {
             from: old.clone(),
             to: name.clone(),
         });
-        entry.modify_index = self.index;
-        entry.services_index = self.index;
-        entry.node = Arc::new(node);
-        entry.view = Arc::new(NodeView::new(&entry.node));
+        entry.set_node(node, self.index);
         let hosted: Vec<_> = entry.instances().cloned().collect();
         let moved: Vec<_> = hosted.iter().map(|old| renamed(old, &name)).collect();
         entry.instances = moved.iter().cloned().map(ById).collect();
         self.insert_node(entry);
         for (old, new) in hosted.iter().zip(&moved) {
-            let checks = !old.checks.is_empty();
-            let touch = Touch {
-                checks,
-                ..Touch::INSTANCES
-            };
+            let touch = Touch::instances(!old.checks.is_empty());
             self.exchange(Some(old), Some(new), touch)?;
         }
         Ok(())
@@ -109,8 +81,7 @@ impl Edit<'_> {
     /// Removes a node with everything on it.
     pub(in crate::store::catalog) fn remove_node(&mut self, name: &NodeName) -> Result<(), Broken> {
         let entry = Arc::clone(self.node(name)?);
-        let hosted: Vec<_> = entry.instances().cloned().collect();
-        for instance in hosted {
+        for instance in entry.instances() {
             self.remove_instance(&entry.node.name, &instance.service.id)?;
         }
         // Those of the instances have gone with them.
@@ -150,6 +121,12 @@ impl Edit<'_> {
         Ok(())
     }
 
+    /// Gives the slot that readers know for a name, or a new one.
+    fn slot_of(&self, name: &NodeName) -> Arc<Slot<NodeView>> {
+        let known = self.published.nodes.get(name);
+        known.map_or_else(Arc::default, |entry| Arc::clone(&entry.slot))
+    }
+
     fn insert_node(&mut self, entry: NodeEntry) {
         let node = Arc::clone(&entry.node);
         self.state.list_node(&node);
@@ -181,9 +158,17 @@ impl Edit<'_> {
     }
 }
 
+impl NodeEntry {
+    fn set_node(&mut self, node: Node, index: Index) {
+        (self.modify_index, self.services_index) = (index, index);
+        self.view = Arc::new(NodeView::new(&node));
+        self.node = Arc::new(node);
+    }
+}
+
 impl Catalog {
     /// Counts a node, and adds what leads to it: its id, address and name's end.
-    pub(super) fn list_node(&mut self, node: &Node) {
+    pub(in crate::store::catalog) fn list_node(&mut self, node: &Node) {
         self.tally.count_node(node, true);
         if let Some(id) = node.id {
             self.ids.insert(id, node.name.clone());

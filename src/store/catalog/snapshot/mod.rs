@@ -1,21 +1,23 @@
 //! Sections 1 to 3 of a snapshot: the indexes, all services, then each node with what is on it.
 //!
-//! Coordinates stand with their nodes here, as before they had a table, so that earlier builds
-//! can read a snapshot during an upgrade.
+//! One other table has its rows with the nodes here: see [`NodeAnnex`].
 
+mod build;
+mod gathering;
 mod rows;
 
 use std::io;
 use std::sync::Arc;
 
+use self::build::{Builder, Host, WholeNode};
+pub(in crate::store) use self::rows::NodeAnnex;
 use self::rows::{Counts, Heads, NodePart};
 use super::edit::Broken;
-use super::edit::build::{Builder, Host, ServiceRow, WholeNode};
+use super::state::ServiceEntry;
 use crate::store::State;
-use crate::store::coordinate::{self, Coordinates, Location};
 use crate::store::snapshot::chunks::{ChunkWriter, END, Section};
 use crate::store::snapshot::error::{EntryError, SHORT, SnapshotError};
-use crate::store::stored::Decoder;
+use crate::store::stored::{Decoder, Stored as _};
 
 const TABLES: Section = 1;
 const SERVICES: Section = 2;
@@ -41,26 +43,19 @@ pub(in crate::store) fn write(
     let heads = Heads {
         applied: state.applied,
         tables: state.catalog.tables,
-        location_indexes: (state.coordinates.changed, state.coordinates.removed),
     };
     let mut counts = Counts::default();
-    chunks.entry(TABLES, |fields| heads.put(fields))?;
+    chunks.entry(TABLES, |fields| heads.put(state.annex(), fields))?;
     for service in state.catalog.services() {
         counts.services += 1;
-        chunks.entry(SERVICES, |fields| {
-            rows::put_service(service, fields);
-        })?;
+        chunks.entry(SERVICES, |fields| rows::put_service(service, fields))?;
     }
     for node in state.catalog.nodes() {
         counts.nodes += 1;
-        let place = state.coordinates.of(&node.node.name);
-        let place = place.map(|row| (row.value.coordinate, row.modify_index));
-        chunks.entry(NODES, |fields| rows::put_node(node, place, fields))?;
+        chunks.entry(NODES, |fields| rows::put_node(node, state.annex(), fields))?;
         for instance in node.instances() {
             counts.instances += 1;
-            chunks.entry(NODES, |fields| {
-                rows::put_instance(instance, fields);
-            })?;
+            chunks.entry(NODES, |fields| rows::put_instance(instance, fields))?;
         }
         for check in node.checks() {
             counts.checks += 1;
@@ -74,11 +69,11 @@ pub(in crate::store) fn write(
 #[derive(Debug)]
 pub(in crate::store) enum Entry {
     Tables(Heads),
-    Service(ServiceRow),
+    Service(ServiceEntry),
     Node(Box<WholeNode>),
     /// An entry of a later table, which is only counted here.
     Later,
-    End(Counts, Coordinates),
+    End(Counts),
 }
 
 /// Entries on their way.
@@ -86,7 +81,6 @@ pub(in crate::store) enum Entry {
 pub(in crate::store) struct EntryDecoder {
     /// The node that instances and checks are added to.
     open: Option<Host>,
-    coordinates: Coordinates,
     pub(in crate::store) portion: Vec<Entry>,
 }
 
@@ -94,17 +88,17 @@ impl EntryDecoder {
     pub(in crate::store) fn take(
         &mut self,
         section: Section,
-        mut from: Decoder<'_>,
+        from: &mut Decoder<'_>,
+        annex: &mut impl NodeAnnex,
     ) -> Result<(), EntryError> {
-        let from = &mut from;
         if section != NODES {
             self.close()?;
         }
         self.portion.push(match section {
-            TABLES => Entry::Tables(Heads::take(from)?),
+            TABLES => Entry::Tables(Heads::take(from, annex)?),
             SERVICES => Entry::Service(rows::take_service(from)?),
-            NODES => return self.part(NodePart::take(from)?),
-            END => Entry::End(Counts::take(from)?, std::mem::take(&mut self.coordinates)),
+            NODES => return self.part(NodePart::take(from, annex)?),
+            END => Entry::End(Counts::take(from)?),
             _ => Entry::Later,
         });
         Ok(())
@@ -112,15 +106,7 @@ impl EntryDecoder {
 
     fn part(&mut self, part: NodePart) -> Result<(), EntryError> {
         match (part, &mut self.open) {
-            (NodePart::Node(row, place), _) => {
-                if let Some((coordinate, index)) = place {
-                    let node = row.node.name.clone();
-                    self.coordinates.restore(
-                        &coordinate::key(&node),
-                        Location { node, coordinate },
-                        index,
-                    );
-                }
+            (NodePart::Node(row), _) => {
                 self.close()?;
                 self.open = Some(Host::new(row));
             }
@@ -147,14 +133,18 @@ pub(in crate::store) struct StateBuilder {
     builder: Builder,
     heads: Option<Heads>,
     found: Counts,
-    told: Option<(Counts, Coordinates)>,
+    told: Option<Counts>,
 }
 
 impl StateBuilder {
-    pub(in crate::store) fn entry(&mut self, entry: Entry) -> Result<(), Broken> {
+    pub(in crate::store) fn add(&mut self, portion: Vec<Entry>) -> Result<(), Broken> {
+        portion.into_iter().try_for_each(|entry| self.entry(entry))
+    }
+
+    fn entry(&mut self, entry: Entry) -> Result<(), Broken> {
         match entry {
             Entry::Tables(heads) if self.heads.is_none() => self.heads = Some(heads),
-            Entry::End(counts, places) if self.told.is_none() => self.told = Some((counts, places)),
+            Entry::End(counts) if self.told.is_none() => self.told = Some(counts),
             Entry::Later => self.found.later += 1,
             Entry::Tables(_) | Entry::End(..) => return Err(Broken("an entry comes twice")),
             Entry::Service(row) => {
@@ -162,10 +152,10 @@ impl StateBuilder {
                 self.builder.service(row)?;
             }
             Entry::Node(hosted) => {
-                let (instances, checks) = hosted.counts();
+                let tally = hosted.tally;
                 self.found.nodes += 1;
-                self.found.instances += instances as u64;
-                self.found.checks += checks as u64;
+                self.found.instances += tally.instances;
+                self.found.checks += tally.passing + tally.warning + tally.critical;
                 self.builder.node(*hosted)?;
             }
         }
@@ -174,10 +164,10 @@ impl StateBuilder {
 
     /// Completes `state`, which has the later tables.
     pub(in crate::store) fn finish(self, mut state: State) -> Result<State, SnapshotError> {
-        let end = self.told.filter(|(counts, _)| *counts == self.found);
-        (_, state.coordinates) = end.ok_or(Broken(SHORT))?;
+        if self.told != Some(self.found) {
+            return Err(Broken(SHORT).into());
+        }
         let heads = self.heads.ok_or(Broken("it has no indexes"))?;
-        (state.coordinates.changed, state.coordinates.removed) = heads.location_indexes;
         state.catalog = Arc::new(self.builder.finish(heads.tables)?);
         state.applied = heads.applied;
         Ok(state)

@@ -1,22 +1,34 @@
 //! The fields of a snapshot's entries: what the state knows beside the model. As those of the model
 //! they are for ever: see the invariants of `store::stored`.
 
-use crate::store::catalog::edit::build::{NodeRow, Row, ServiceRow};
-use crate::store::catalog::state::{CheckEntry, Instance, NodeEntry, ServiceEntry, Tables};
-use crate::store::stored::{Decoder, Record, Stored, StoredError};
-use crate::types::{Check, Coordinate, Index, Service};
+use std::sync::Arc;
+
+use super::build::InstanceRow;
+use crate::store::catalog::instance::{CheckEntry, Instance};
+use crate::store::catalog::state::{NodeEntry, ServiceEntry, Tables};
+use crate::store::stored::{Decoder, Encoder, Record, Stored, StoredError, record};
+use crate::types::{Index, NodeName};
+
+/// Another table, which has one field in the header of a snapshot and one in the entry of each node.
+pub(in crate::store) trait NodeAnnex {
+    fn put_head(&self, fields: &mut Record<'_>);
+
+    fn take_head(&mut self, fields: &mut Decoder<'_>) -> Result<(), StoredError>;
+
+    fn put_row(&self, node: &NodeName, fields: &mut Record<'_>);
+
+    fn take_row(&mut self, node: &NodeName, fields: &mut Decoder<'_>) -> Result<(), StoredError>;
+}
 
 /// Header of a snapshot: the applied index and the indexes of whole tables.
 #[derive(Debug)]
 pub(in crate::store) struct Heads {
     pub(super) applied: Index,
     pub(super) tables: Tables,
-    /// Last change and last removal of a coordinate.
-    pub(super) location_indexes: (Index, Index),
 }
 
 impl Heads {
-    pub(super) fn put(&self, fields: &mut Record<'_>) {
+    pub(super) fn put(&self, annex: &impl NodeAnnex, fields: &mut Record<'_>) {
         let tables = &self.tables;
         fields.required(&self.applied);
         fields.required(&tables.nodes);
@@ -24,11 +36,14 @@ impl Heads {
         fields.required(&tables.checks);
         fields.required(&tables.node_extinction);
         fields.required(&tables.service_extinction);
-        fields.required(&self.location_indexes);
+        annex.put_head(fields);
         fields.field(&tables.instance_changes);
     }
 
-    pub(super) fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+    pub(super) fn take(
+        from: &mut Decoder<'_>,
+        annex: &mut impl NodeAnnex,
+    ) -> Result<Self, StoredError> {
         from.record("octets after the last index of a table", |fields| {
             let applied = fields.required()?;
             let mut tables = Tables {
@@ -39,13 +54,9 @@ impl Heads {
                 service_extinction: fields.required()?,
                 instance_changes: 0,
             };
-            let location_indexes = fields.required()?;
+            annex.take_head(fields)?;
             tables.instance_changes = fields.field()?;
-            Ok(Self {
-                applied,
-                tables,
-                location_indexes,
-            })
+            Ok(Self { applied, tables })
         })
     }
 }
@@ -61,27 +72,13 @@ pub(in crate::store) struct Counts {
     pub(in crate::store) later: u64,
 }
 
-impl Counts {
-    pub(in crate::store) fn put(&self, fields: &mut Record<'_>) {
-        fields.required(&self.services);
-        fields.required(&self.nodes);
-        fields.required(&self.instances);
-        fields.required(&self.checks);
-        fields.field(&self.later);
-    }
-
-    pub(super) fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-        from.record("octets after the last number of entries", |fields| {
-            Ok(Self {
-                services: fields.required()?,
-                nodes: fields.required()?,
-                instances: fields.required()?,
-                checks: fields.required()?,
-                later: fields.field()?,
-            })
-        })
-    }
-}
+record!(Counts, "octets after the last number of entries" {
+    services: required,
+    nodes: required,
+    instances: required,
+    checks: required,
+    later: field,
+});
 
 pub(super) fn put_service(service: &ServiceEntry, fields: &mut Record<'_>) {
     fields.required(&service.name);
@@ -90,41 +87,35 @@ pub(super) fn put_service(service: &ServiceEntry, fields: &mut Record<'_>) {
     fields.required(&service.health_index);
 }
 
-pub(super) fn take_service(from: &mut Decoder<'_>) -> Result<ServiceRow, StoredError> {
+pub(super) fn take_service(from: &mut Decoder<'_>) -> Result<ServiceEntry, StoredError> {
     from.record("octets after the last index of a service", |fields| {
-        Ok(ServiceRow {
-            name: fields.required()?,
-            instances_index: fields.required()?,
-            checks_index: fields.required()?,
-            health_index: fields.required()?,
-        })
+        let mut entry = ServiceEntry::new(fields.required()?, Arc::default(), fields.required()?);
+        entry.checks_index = fields.required()?;
+        entry.health_index = fields.required()?;
+        Ok(entry)
     })
 }
 
 /// An entry of the section of nodes: each begins with its number.
 #[derive(Debug)]
 pub(super) enum NodePart {
-    Node(NodeRow, Option<(Coordinate, Index)>),
-    Instance(Row<Service>),
-    Check(Row<Check>),
+    Node(NodeEntry),
+    Instance(InstanceRow),
+    Check(CheckEntry),
 }
 
 const NODE: u16 = 1;
 const INSTANCE: u16 = 2;
 const CHECK: u16 = 3;
 
-pub(super) fn put_node(
-    entry: &NodeEntry,
-    place: Option<(Coordinate, Index)>,
-    fields: &mut Record<'_>,
-) {
+pub(super) fn put_node(entry: &NodeEntry, annex: &impl NodeAnnex, fields: &mut Record<'_>) {
     fields.required(&NODE);
     fields.required(&*entry.node);
     fields.required(&entry.create_index);
     fields.required(&entry.modify_index);
     fields.required(&entry.services_index);
     fields.required(&entry.checks_index);
-    fields.field(&place);
+    annex.put_row(&entry.node.name, fields);
     fields.field(&entry.doubted);
 }
 
@@ -143,39 +134,38 @@ pub(super) fn put_check(entry: &CheckEntry, fields: &mut Record<'_>) {
 }
 
 impl NodePart {
-    pub(super) fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+    pub(super) fn take(
+        from: &mut Decoder<'_>,
+        annex: &mut impl NodeAnnex,
+    ) -> Result<Self, StoredError> {
         from.record("octets after the last field of an entry", |fields| {
             Ok(match u16::take(fields)? {
-                NODE => take_node(fields)?,
-                INSTANCE => Self::Instance(take_row(fields)?),
-                CHECK => Self::Check(take_row(fields)?),
-                number => {
-                    let (what, number) = ("kind of entry on a node", number.into());
-                    return Err(StoredError::Newer { what, number });
-                }
+                NODE => Self::Node(take_node(fields, annex)?),
+                INSTANCE => Self::Instance(InstanceRow {
+                    service: fields.required()?,
+                    create_index: fields.required()?,
+                    modify_index: fields.required()?,
+                }),
+                CHECK => Self::Check(CheckEntry {
+                    check: fields.required()?,
+                    create_index: fields.required()?,
+                    modify_index: fields.required()?,
+                }),
+                number => return Err(StoredError::newer("kind of entry on a node", number)),
             })
         })
     }
 }
 
-fn take_node(fields: &mut Decoder<'_>) -> Result<NodePart, StoredError> {
-    let mut row = NodeRow {
-        node: fields.required()?,
-        create_index: fields.required()?,
-        modify_index: fields.required()?,
-        services_index: fields.required()?,
-        checks_index: fields.required()?,
-        doubted: false,
-    };
-    let place = fields.field()?;
-    row.doubted = fields.field()?;
-    Ok(NodePart::Node(row, place))
-}
-
-fn take_row<T: Stored>(fields: &mut Decoder<'_>) -> Result<Row<T>, StoredError> {
-    Ok(Row {
-        value: fields.required()?,
-        create_index: fields.required()?,
-        modify_index: fields.required()?,
-    })
+fn take_node(
+    fields: &mut Decoder<'_>,
+    annex: &mut impl NodeAnnex,
+) -> Result<NodeEntry, StoredError> {
+    let mut entry = NodeEntry::new(fields.required()?, Arc::default(), fields.required()?);
+    entry.modify_index = fields.required()?;
+    entry.services_index = fields.required()?;
+    entry.checks_index = fields.required()?;
+    annex.take_row(&entry.node.name, fields)?;
+    entry.doubted = fields.field()?;
+    Ok(entry)
 }

@@ -93,18 +93,14 @@ fn those_left_out_are_counted_once() {
     let web = view(&catalog, "web");
     for subset in [&web.all, web.tagged(b"x").unwrap()] {
         assert_eq!(ids(subset), ["ok"]);
-        let counts = (
-            subset.critical(),
-            subset.maintenance(),
-            subset.unencodable(),
-        );
+        let counts = (subset.critical, subset.maintenance, subset.unencodable);
         assert_eq!(counts, (1, 1, 1));
         assert_eq!(subset.registered(), 4);
     }
     let node_maintenance = vec![check("_node_maintenance", None, Status::Critical)];
     catalog.change([on("n1", None, node_maintenance)]);
     let all = &view(&catalog, "web").all;
-    assert_eq!((all.maintenance(), all.registered()), (4, 4));
+    assert_eq!((all.maintenance, all.registered()), (4, 4));
 }
 
 #[test]
@@ -114,7 +110,7 @@ fn a_name_whose_instances_all_fail_still_has_its_tags() {
     let failing = vec![check("c", Some("a"), Status::Critical)];
     catalog.change([registration(node("n1", "10.0.0.1"), own, failing)]);
     let view = view(&catalog, "web");
-    assert_eq!(view.tagged(b"blue").unwrap().critical(), 1);
+    assert_eq!(view.tagged(b"blue").unwrap().critical, 1);
     assert!(view.tagged(b"red").is_none());
     assert!(view.tagged(&[b'x'; 300]).is_none());
 }
@@ -168,7 +164,7 @@ fn an_instance_without_an_address_has_its_nodes() {
     assert_eq!(instance.target, Target::Node);
     assert_eq!(instance.host(), Some(&b"\x04host\x07example\0"[..]));
     let web = view(&one("", &[], ""), "web");
-    assert_eq!(web.all.unencodable(), 1);
+    assert_eq!(web.all.unencodable, 1);
 }
 
 #[test]

@@ -13,7 +13,7 @@ use proptest::sample::select;
 
 use super::*;
 use crate::store::State;
-use crate::store::catalog::index::{Family, InstanceView, ServiceView, Subset};
+use crate::store::catalog::index::{Family, InstanceView, Subset};
 use crate::store::catalog::size;
 use crate::store::catalog::state::AddressOwner;
 use crate::store::catalog::view::NodeView;
@@ -497,7 +497,7 @@ pub(super) fn check_views(catalog: &Store) {
         let slot = dns.service(&entry.name.folded()).unwrap();
         assert!(Arc::ptr_eq(&slot, &entry.slot));
         let view = slot.load().clone().unwrap();
-        let fresh = ServiceView::build(entry, |name| state.catalog.nodes.get(name));
+        let fresh = entry.view(|name| state.catalog.nodes.get(name));
         assert_eq!(format!("{view:?}"), format!("{fresh:?}"));
         check_subset(&view.all);
         for (_, subset) in view.subsets() {

@@ -9,10 +9,10 @@ use std::thread;
 use imbl::OrdSet;
 
 use crate::store::catalog::edit::Broken;
-use crate::store::catalog::edit::instances::distinct;
-use crate::store::catalog::keyed::{AddressEntry, ByOwner, Multiset, Rounds};
+use crate::store::catalog::instance::{Instance, distinct};
+use crate::store::catalog::keyed::{AddressEntry, ByOwner, Multiset, in_rounds};
 use crate::store::catalog::parallel;
-use crate::store::catalog::state::{Catalog, Instance, ServiceEntry};
+use crate::store::catalog::state::{Catalog, ServiceEntry};
 use crate::store::catalog::tally::Tally;
 use crate::types::{Service, ServiceName};
 
@@ -140,6 +140,6 @@ impl ServiceBuilder {
     }
 
     fn set(&self) -> OrdSet<ByOwner> {
-        Rounds::new(self.instances.iter().cloned().map(ByOwner)).collect()
+        in_rounds(self.instances.iter().cloned().map(ByOwner)).collect()
     }
 }
