@@ -1,9 +1,7 @@
 //! What the catalog says of a member: its health, and its service if it is a server.
 
 use crate::gossip::tags::Server;
-use crate::types::{
-    Address, Check, CheckType, Member, Meta, SERF_HEALTH, SERVERS_SERVICE, Service, Status, Weights,
-};
+use crate::types::{Check, CheckType, Member, Meta, SERF_HEALTH, SERVERS_SERVICE, Service, Status};
 
 /// A key of the metadata by which [`is_servers_service`] knows what is kept here.
 const RAFT_VERSION: &str = "raft_version";
@@ -39,17 +37,12 @@ pub(super) fn servers_service(member: &Member, server: &Server) -> Service {
         ("serf_protocol_min", least.to_string()),
         ("version", server.build.to_string()),
     ];
+    let id = SERVERS_SERVICE.parse().expect("the id is short");
+    let name = SERVERS_SERVICE.parse().expect("the name is a label");
     Service {
-        id: SERVERS_SERVICE.parse().expect("the id is short"),
-        name: SERVERS_SERVICE.parse().expect("the name is a label"),
-        tags: [].into(),
-        address: Address::None,
         port: server.address.port(),
         meta: Meta::from_pairs(meta.map(|(key, value)| (key.to_owned(), value))),
-        weights: Weights::default(),
-        enable_tag_override: false,
-        tagged_addresses: None,
-        rest: None,
+        ..Service::new(id, name)
     }
 }
 

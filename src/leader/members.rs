@@ -4,8 +4,10 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
+use super::config::OwnServer;
 use crate::gossip::pool::Pool;
 use crate::gossip::tags;
+use crate::raft::{Peer, ServerId};
 use crate::store;
 use crate::types::{Datacenter, Member, MemberStatus};
 
@@ -68,4 +70,36 @@ pub(super) async fn changed<T>(changes: &mut watch::Receiver<T>) {
     if changes.changed().await.is_err() {
         std::future::pending::<()>().await;
     }
+}
+
+/// A server as gossip has it.
+pub(super) struct GossipServer {
+    pub(super) id: ServerId,
+    pub(super) peer: Peer,
+    pub(super) expect: u32,
+    pub(super) bootstrap: bool,
+    pub(super) may_vote: bool,
+    pub(super) status: MemberStatus,
+}
+
+/// Lists the other herald servers of this datacenter.
+pub(super) fn other_servers(
+    own: &OwnServer,
+    members: &[Member],
+) -> impl Iterator<Item = GossipServer> {
+    let servers = members.iter().filter_map(tags::Server::of);
+    let peers = servers.filter(|server| server.is_herald() && server.datacenter == own.datacenter);
+    peers.filter_map(|server| {
+        Some(GossipServer {
+            id: server.id.map(ServerId::from).filter(|id| *id != own.id)?,
+            peer: Peer {
+                name: server.name,
+                address: server.address,
+            },
+            expect: server.expect,
+            bootstrap: server.bootstrap,
+            may_vote: !server.read_replica,
+            status: server.status,
+        })
+    })
 }

@@ -10,14 +10,14 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use itertools::Itertools as _;
 use tokio::time::Instant;
 
 use crate::clock;
-use crate::gossip::tags;
 use crate::raft::{Peer, Raft, ServerId, Status};
 use crate::types::{Member, MemberStatus};
 
-use super::members::changed;
+use super::members::{GossipServer, changed, other_servers};
 use super::{Members, OwnServer};
 
 /// Time between two looks while nothing changes: others are asked again.
@@ -30,15 +30,6 @@ const SETTLE: Duration = Duration::from_millis(500);
 const LOOK_FOR_OTHERS: Duration = Duration::from_secs(5);
 /// Longest wait for another server's answer.
 const ANSWER: Duration = Duration::from_secs(2);
-
-/// Another server of this datacenter that is alive, as gossip has it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Candidate {
-    id: ServerId,
-    peer: Peer,
-    expect: u32,
-    bootstrap: bool,
-}
 
 /// What another server said when it was asked whether it is in a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,27 +58,10 @@ enum Decision {
 }
 
 /// Other servers of herald in this datacenter that are alive and may vote.
-fn candidates(own: &OwnServer, members: &[Member]) -> Vec<Candidate> {
-    let alive = members
-        .iter()
-        .filter(|member| member.status == MemberStatus::Alive);
-    let servers = alive.filter_map(tags::Server::of);
-    let peers = servers.filter(|server| {
-        server.is_herald() && !server.read_replica && server.datacenter == own.datacenter
-    });
-    let candidates = peers.filter_map(|server| {
-        Some(Candidate {
-            id: server.id?.into(),
-            peer: Peer {
-                name: server.name,
-                address: server.address,
-            },
-            expect: server.expect,
-            bootstrap: server.bootstrap,
-        })
-    });
-    candidates
-        .filter(|candidate| candidate.id != own.id && candidate.peer.name != own.peer.name)
+fn candidates(own: &OwnServer, members: &[Member]) -> Vec<GossipServer> {
+    other_servers(own, members)
+        .filter(|it| it.status == MemberStatus::Alive && it.may_vote)
+        .filter(|it| it.peer.name != own.peer.name)
         .collect()
 }
 
@@ -104,8 +78,8 @@ fn decide(
         return Decision::Member;
     }
     let alone = BTreeMap::from([(own.id, own.peer.clone())]);
+    let others = candidates(own, members);
     if own.bootstrap {
-        let others = candidates(own, members);
         if others.is_empty() && own.joins && early {
             return Decision::Wait("the servers that it is to join".to_owned());
         }
@@ -114,7 +88,6 @@ fn decide(
     if own.expect == 0 {
         return Decision::Wait("a server of the cluster to take this one in".to_owned());
     }
-    let others = candidates(own, members);
     if let Some(mistake) = mistake(own, &others) {
         return Decision::Mistake(mistake);
     }
@@ -136,7 +109,7 @@ fn decide(
 }
 
 /// What is wrong with how the servers were told to begin.
-fn mistake(own: &OwnServer, others: &[Candidate]) -> Option<String> {
+fn mistake(own: &OwnServer, others: &[GossipServer]) -> Option<String> {
     let expected = own.expect;
     others.iter().find_map(|other| {
         let name = &other.peer.name;
@@ -159,19 +132,16 @@ fn mistake(own: &OwnServer, others: &[Candidate]) -> Option<String> {
 
 /// Whoever has not been asked is asked; while one is in a cluster or silent, none is founded.
 fn wait_for_answers(
-    others: &[Candidate],
+    others: &[GossipServer],
     asked: &BTreeMap<ServerId, PeerAnswer>,
 ) -> Option<Decision> {
-    let said = |other: &&Candidate, answer| asked.get(&other.id) == Some(&answer);
-    if let Some(member) = others
-        .iter()
-        .find(|other| said(other, PeerAnswer::InCluster))
-    {
+    let said = |answer| others.iter().find(|it| asked.get(&it.id) == Some(&answer));
+    if let Some(member) = said(PeerAnswer::InCluster) {
         let name = &member.peer.name;
         let text = format!("the cluster of {name} to take this server in");
         return Some(Decision::Wait(text));
     }
-    if let Some(silent) = others.iter().find(|other| said(other, PeerAnswer::Silent)) {
+    if let Some(silent) = said(PeerAnswer::Silent) {
         let Peer { name, address } = &silent.peer;
         let text = format!("{name} to say at {address} whether it is in a cluster");
         return Some(Decision::Wait(text));
@@ -274,8 +244,7 @@ impl<M: Members> Driver<M> {
     }
 
     async fn found(&mut self, servers: BTreeMap<ServerId, Peer>) {
-        let names: Vec<_> = servers.values().map(|peer| peer.name.clone()).collect();
-        let names = names.join(", ");
+        let names = servers.values().map(|peer| &peer.name).join(", ");
         match self.raft.bootstrap(servers).await {
             Ok(()) => tracing::info!("founded a cluster of {names}"),
             Err(error) => self.say(error.to_string(), |text| {

@@ -139,7 +139,6 @@ impl<P: Witness> Doubter<P> {
         let doubted: Vec<_> = state.nodes().filter(|it| it.doubted).cloned().collect();
         drop(state);
         damping.note(doubted.iter().map(|entry| &entry.node.name), now);
-
         let (mut awaited, mut settled) = (Vec::new(), BTreeMap::new());
         for entry in &doubted {
             let name = &entry.node.name;

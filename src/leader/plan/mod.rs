@@ -8,9 +8,7 @@ use std::sync::Arc;
 
 use crate::gossip::tags::{self, Role, Server};
 use crate::store::catalog::{Catalog, Deregistration, NodeEntry, Operation, Registration};
-use crate::types::{
-    Address, Check, Member, MemberStatus, Meta, Node, NodeId, NodeName, SERVERS_SERVICE, Service,
-};
+use crate::types::{Check, Member, MemberStatus, Node, NodeId, NodeName, SERVERS_SERVICE, Service};
 
 use super::{Config, entry};
 
@@ -146,11 +144,8 @@ impl Planner<'_> {
     /// Nodes whose members are no more, or do not answer: first, since DNS still answers them.
     fn lost(&self, member_once: &dyn Fn(&NodeName) -> bool, operations: &mut Vec<Operation>) {
         for (name, place) in &self.places {
-            let Some(entry) = self
-                .catalog
-                .node(name)
-                .filter(|entry| !self.is_renamed(entry))
-            else {
+            let entry = self.catalog.node(name);
+            let Some(entry) = entry.filter(|entry| !self.is_renamed(entry)) else {
                 continue;
             };
             match place {
@@ -198,7 +193,7 @@ impl Planner<'_> {
 
     /// Adds a node, or gives the one with this id its new name.
     fn add(&self, name: &NodeName, member: &Member, id: Option<NodeId>) -> Operation {
-        register(Registration {
+        Operation::from(Registration {
             node: self.node(name, member, id),
             skip_node_update: true,
             service: service(member),
@@ -234,7 +229,7 @@ impl Planner<'_> {
         let moved =
             is_bare(entry) && entry.node.id == node.id && entry.node.address != node.address;
         if moved || service.is_some() || !has_check(entry, &self.alive) {
-            operations.push(register(Registration {
+            operations.push(Operation::from(Registration {
                 node,
                 skip_node_update: !moved,
                 service,
@@ -254,7 +249,7 @@ impl Planner<'_> {
         // The catalog takes a name from its node only if that is dead. It is: the pool has one
         // member of that name, which is not it.
         let dead = (!has_check(entry, &self.failed)).then(|| with_check(entry, &self.failed));
-        let taken = register(Registration {
+        let taken = Operation::from(Registration {
             node: self.node(&entry.node.name, member, id),
             skip_node_update: false,
             service: service(member),
@@ -288,7 +283,7 @@ impl Planner<'_> {
         }
         Node {
             id,
-            ..bare_node(name, member.address.to_canonical().into())
+            ..Node::new(name.clone(), member.address.to_canonical().into())
         }
     }
 }
@@ -318,30 +313,16 @@ fn has_check(entry: &NodeEntry, check: &Check) -> bool {
 /// Sets a check on a node that is there. Without the node's id: should the node have gone or been
 /// renamed in the meantime, this must not rename another.
 fn with_check(entry: &NodeEntry, check: &Check) -> Operation {
-    register(Registration {
-        node: bare_node(&entry.node.name, entry.node.address.clone()),
+    Operation::from(Registration {
+        node: Node::new(entry.node.name.clone(), entry.node.address.clone()),
         skip_node_update: true,
         service: None,
         checks: vec![check.clone()],
     })
 }
 
-fn bare_node(name: &NodeName, address: Address) -> Node {
-    Node {
-        id: None,
-        name: name.clone(),
-        address,
-        tagged_addresses: BTreeMap::new(),
-        meta: Meta::default(),
-    }
-}
-
 fn gone(entry: &NodeEntry) -> Operation {
     Operation::Deregister(Deregistration::Node(entry.node.name.clone()))
-}
-
-fn register(registration: Registration) -> Operation {
-    Operation::Register(Box::new(registration))
 }
 
 #[cfg(test)]

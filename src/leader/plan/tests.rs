@@ -6,7 +6,7 @@ use super::*;
 use crate::gossip::tags::{Agent, AgentServer};
 use crate::store;
 use crate::store::{Command, Outcome, Reader, Writer};
-use crate::types::{Index, Status};
+use crate::types::{Address, Index, Meta, Status};
 
 /// An id by its last two digits.
 fn id(number: u8) -> NodeId {
@@ -79,7 +79,7 @@ impl Leader {
         let node = Node {
             id: Some(id(1)),
             meta: Meta::from_pairs([("rack".into(), "7".into())]),
-            ..bare_node(&"s1".parse().unwrap(), Address::from_text("10.0.0.1"))
+            ..Node::new("s1".parse().unwrap(), Address::from_text("10.0.0.1"))
         };
         let config = Config {
             node,
@@ -143,7 +143,7 @@ impl Leader {
             meta: Meta::default(),
             ..service_of_a_server()
         };
-        self.apply(vec![register(Registration {
+        self.apply(vec![Operation::from(Registration {
             node,
             skip_node_update: true,
             service: Some(service),
@@ -237,9 +237,9 @@ fn what_the_agent_says_of_its_node_stays() {
     let said = Node {
         id: Some(id(2)),
         meta: Meta::from_pairs([("rack".into(), "9".into())]),
-        ..bare_node(&"c1".parse().unwrap(), Address::from_text("10.0.0.77"))
+        ..Node::new("c1".parse().unwrap(), Address::from_text("10.0.0.77"))
     };
-    leader.apply(vec![register(Registration {
+    leader.apply(vec![Operation::from(Registration {
         node: said.clone(),
         skip_node_update: false,
         service: None,
@@ -268,9 +268,9 @@ fn a_node_moves_with_its_member_until_its_agent_has_spoken() {
     let named = Node {
         id: Some(id(2)),
         tagged_addresses: [("lan".into(), Address::from_text("192.0.2.7"))].into(),
-        ..bare_node(&"c1".parse().unwrap(), Address::from_text("192.0.2.7"))
+        ..Node::new("c1".parse().unwrap(), Address::from_text("192.0.2.7"))
     };
-    leader.apply(vec![register(Registration {
+    leader.apply(vec![Operation::from(Registration {
         node: named,
         skip_node_update: false,
         service: None,
@@ -351,8 +351,8 @@ fn the_leader_never_loses_its_own_node() {
 fn nodes_that_nobody_knows_any_more_go_if_they_were_members() {
     let mut leader = Leader::new();
     leader.follow(&[server("s1", 1), client("c1", 2)]);
-    let outside = bare_node(&"outside".parse().unwrap(), Address::from_text("192.0.2.1"));
-    leader.apply(vec![register(Registration {
+    let outside = Node::new("outside".parse().unwrap(), Address::from_text("192.0.2.1"));
+    leader.apply(vec![Operation::from(Registration {
         node: outside,
         skip_node_update: false,
         service: None,
@@ -465,8 +465,8 @@ fn two_members_with_one_id_do_not_take_the_node_from_each_other() {
 #[test]
 fn a_node_without_an_id_is_that_of_the_member_with_its_name() {
     let mut leader = Leader::new();
-    let there = bare_node(&"c1".parse().unwrap(), Address::from_text("10.0.0.2"));
-    leader.apply(vec![register(Registration {
+    let there = Node::new("c1".parse().unwrap(), Address::from_text("10.0.0.2"));
+    leader.apply(vec![Operation::from(Registration {
         node: there.clone(),
         skip_node_update: false,
         service: None,

@@ -48,52 +48,49 @@ pub(super) struct Voters<M> {
 
 impl<M: Members> Duty for Voters<M> {
     async fn lead(&mut self) {
-        lead(&self.own, &self.members, &self.raft).await;
-    }
-}
-
-async fn lead(own: &OwnServer, members: &impl Members, raft: &Raft) {
-    let mut changes = members.members_changed();
-    let (mut history, mut called) = (History::default(), CallHistory::default());
-    let (mut refusals, mut retry) = (Refusals::default(), PACE);
-    loop {
-        changes.borrow_and_update();
-        let status = raft.status();
-        let Status {
-            servers, last_log, ..
-        } = &*status;
-        if status.unsettled {
-            let why = "the change that another leader had begun is finished";
-            carry_out(raft, Change::Settle, why).await;
+        let Self { own, members, raft } = &*self;
+        let mut changes = members.members_changed();
+        let (mut history, mut called) = (History::default(), CallHistory::default());
+        let (mut refusals, mut retry) = (Refusals::default(), PACE);
+        loop {
+            changes.borrow_and_update();
+            let status = raft.status();
+            let Status {
+                servers, last_log, ..
+            } = &*status;
+            if status.unsettled {
+                let why = "the change that another leader had begun is finished";
+                carry_out(raft, Change::Settle, why).await;
+                tokio::time::sleep(PACE).await;
+                continue;
+            }
+            let now = clock::now();
+            let ids = servers.iter().map(|server| server.id);
+            let records = history.update(ids, &raft.contacts(), *last_log, now);
+            let calls = called.answers(now);
+            let plan = plan(own, &members.members(), servers, &records, &calls);
+            refusals.log(plan.refused, now);
+            if let Some((change, why)) = plan.change {
+                let done = carry_out(raft, change, &why).await;
+                retry = if done {
+                    PACE
+                } else {
+                    (retry * 2).min(RETRY_MAX)
+                };
+                tokio::time::sleep(retry).await;
+                continue;
+            }
+            if !plan.calls.is_empty() {
+                called.call(raft, plan.calls).await;
+                tokio::time::sleep(PACE).await;
+                continue;
+            }
+            let look = if plan.soon { LOOK_SOON } else { LOOK };
             tokio::time::sleep(PACE).await;
-            continue;
-        }
-        let now = clock::now();
-        let ids = servers.iter().map(|server| server.id);
-        let records = history.update(ids, &raft.contacts(), *last_log, now);
-        let calls = called.answers(now);
-        let plan = plan(own, &members.members(), servers, &records, &calls);
-        refusals.log(plan.refused, now);
-        if let Some((change, why)) = plan.change {
-            let done = carry_out(raft, change, &why).await;
-            retry = if done {
-                PACE
-            } else {
-                (retry * 2).min(RETRY_MAX)
-            };
-            tokio::time::sleep(retry).await;
-            continue;
-        }
-        if !plan.calls.is_empty() {
-            called.call(raft, plan.calls).await;
-            tokio::time::sleep(PACE).await;
-            continue;
-        }
-        let look = if plan.soon { LOOK_SOON } else { LOOK };
-        tokio::time::sleep(PACE).await;
-        tokio::select! {
-            () = tokio::time::sleep(look) => {}
-            () = changed(&mut changes) => {}
+            tokio::select! {
+                () = tokio::time::sleep(look) => {}
+                () = changed(&mut changes) => {}
+            }
         }
     }
 }

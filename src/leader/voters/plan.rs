@@ -12,7 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::gossip::tags;
+use itertools::Itertools as _;
+
+use crate::leader::members::{GossipServer, other_servers};
 use crate::raft::{Change, ClusterRelation, Identity, Peer, Server, ServerId};
 use crate::types::{Member, MemberStatus};
 
@@ -62,36 +64,14 @@ pub(super) struct Plan {
     pub(super) soon: bool,
 }
 
-/// A server as gossip has it.
-struct GossipServer {
-    id: ServerId,
-    peer: Peer,
-    bootstrap: bool,
-    may_vote: bool,
-    status: MemberStatus,
-}
-
 fn seen(own: &OwnServer, members: &[Member]) -> Vec<GossipServer> {
-    let servers = members.iter().filter_map(tags::Server::of);
-    let peers = servers.filter(|server| server.is_herald() && server.datacenter == own.datacenter);
-    let seen = peers.filter_map(|server| {
-        Some(GossipServer {
-            id: server.id?.into(),
-            peer: Peer {
-                name: server.name,
-                address: server.address,
-            },
-            bootstrap: server.bootstrap,
-            may_vote: !server.read_replica,
-            status: server.status,
-        })
-    });
     // This server knows better than any gossip that it is there, and where.
-    let others = seen.filter(|server| server.id != own.id);
+    let others = other_servers(own, members);
     let own = GossipServer {
         id: own.id,
         peer: own.peer.clone(),
         bootstrap: own.bootstrap,
+        expect: own.expect,
         may_vote: true,
         status: MemberStatus::Alive,
     };
@@ -269,11 +249,10 @@ impl Planner<'_> {
         // First those whose machine was replaced, then those that were lost first.
         dead.sort_by_key(|it| (!self.is_replaced(it), std::cmp::Reverse(self.silent(it.id))));
         dead.truncate(surplus);
-        let names: Vec<_> = dead.iter().map(|it| self.name(it)).collect();
+        let names = dead.iter().map(|it| self.name(it)).join(" and ");
         let (verb, left) = (if surplus == 1 { "goes" } else { "go" }, count - surplus);
         let text = format!(
-            "{} {verb}, dead: {left} servers vote now, of which {} must be alive",
-            names.join(" and "),
+            "{names} {verb}, dead: {left} servers vote now, of which {} must be alive",
             left / 2 + 1
         );
         let ids = dead.iter().map(|server| server.id);
@@ -380,12 +359,9 @@ impl Planner<'_> {
         if steady.len() < wanted {
             return None;
         }
-        let names: Vec<_> = steady.iter().map(|server| &*server.peer.name).collect();
+        let names = steady.iter().map(|server| &*server.peer.name).join(" and ");
         let verb = if wanted == 1 { "has" } else { "have" };
-        let text = format!(
-            "{} {verb} caught up: votes from now on",
-            names.join(" and ")
-        );
+        let text = format!("{names} {verb} caught up: votes from now on");
         let ids = steady.iter().map(|server| server.id);
         Some((Change::Promote(ids.collect()), text))
     }
