@@ -1,66 +1,14 @@
 //! Keeps one view current: reads again and again, each time waiting for a change.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use rand::RngExt;
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::watch;
 
-use super::keeper::{REGRESSIONS_MAX, ReadReport};
-use super::{ReadOptions, Source, ViewKey, heartbeat};
+use super::shared::{Pace, REGRESSIONS_MAX, ReadReport, Shared};
+use super::{ReadOptions, ViewKey, heartbeat};
 use crate::types::{Consistency, Index};
-
-/// Times of the reads that keep views current.
-#[derive(Clone, Debug)]
-pub(super) struct Pace {
-    /// Reads that wait at a time. A few more places are left for `consul`.
-    pub(super) reads_max: usize,
-    /// How long each waits for a change, while there are no more views than that.
-    pub(super) wait: Duration,
-    /// How long a round of all takes where there are more.
-    pub(super) round: Duration,
-    /// How long the reads of `consul` wait: a fraction of the age from which an answer is stale.
-    pub(super) beat: Duration,
-    /// How long the heartbeat of an agent without other views waits.
-    pub(super) idle_wait: Duration,
-    /// Least time between two reads of one view: what changes all the time is not read all the time.
-    pub(super) gap: Duration,
-    /// The same after a server has told something older than what is known.
-    pub(super) behind: Duration,
-    /// How often an address is looked for again.
-    pub(super) address: Duration,
-    /// Longest time for an answer besides its wait.
-    pub(super) limit: Duration,
-    /// First pause after a failure; each further one is twice as long.
-    pub(super) retry_min: Duration,
-    /// Longest pause of `consul`, which finds out when servers are back.
-    pub(super) beat_retry_max: Duration,
-    /// Longest pause of the others, which are told that.
-    pub(super) retry_max: Duration,
-    /// Up to so long after servers are back, so that not all begin together.
-    pub(super) stagger: Duration,
-}
-
-impl Default for Pace {
-    fn default() -> Self {
-        Self {
-            reads_max: 1_000,
-            wait: Duration::from_secs(60),
-            round: Duration::from_secs(20),
-            beat: Duration::from_secs(2),
-            idle_wait: Duration::from_secs(600),
-            gap: Duration::from_millis(50),
-            behind: Duration::from_secs(3),
-            address: Duration::from_secs(5),
-            limit: Duration::from_secs(5),
-            retry_min: Duration::from_millis(100),
-            beat_retry_max: Duration::from_secs(5),
-            retry_max: Duration::from_secs(60),
-            stagger: Duration::from_millis(500),
-        }
-    }
-}
 
 impl Pace {
     /// How long one of so many views waits for a change.
@@ -80,27 +28,9 @@ impl Pace {
         } else {
             self.retry_max
         };
-        let doubled = 1_u32.checked_shl(failures.saturating_sub(1)).unwrap_or(0);
-        let longest = match doubled {
-            0 => most,
-            doubled => self.retry_min.saturating_mul(doubled).min(most),
-        };
-        longest / 2 + (longest / 2).mul_f64(rand::rng().random())
+        let factor = 2_u32.saturating_pow(failures.saturating_sub(1));
+        staggered(self.retry_min.saturating_mul(factor).min(most))
     }
-}
-
-/// What all followers share.
-#[derive(Clone, Debug)]
-pub(super) struct Shared {
-    pub(super) source: Arc<dyn Source>,
-    pub(super) pace: Pace,
-    pub(super) told: mpsc::Sender<ReadReport>,
-    /// Places for reads that wait.
-    pub(super) places: Arc<Semaphore>,
-    /// Views that there are.
-    pub(super) views: Arc<AtomicUsize>,
-    /// Has all followers read again soon: another server may be the one to ask.
-    pub(super) woken: watch::Sender<()>,
 }
 
 /// One view to be kept current.

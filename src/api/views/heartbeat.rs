@@ -8,8 +8,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::follow::Shared;
-use super::keeper::ReadReport;
+use super::shared::{ReadReport, Shared};
 use crate::types::Index;
 
 /// Sends heartbeats until `consul` has another index than `index`, or one gets no answer.

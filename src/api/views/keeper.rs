@@ -3,7 +3,6 @@
 //! Long, since every event of a view is decided here, where nothing else happens meanwhile.
 
 use std::collections::HashMap;
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -14,9 +13,10 @@ use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::budget::Budget;
-use super::follow::{Follower, Shared};
+use super::follow::Follower;
 use super::held::{HoldError, ViewCatalog};
 use super::missing::NegativeCache;
+use super::shared::{REGRESSIONS_MAX, ReadReport, Shared};
 use super::{
     CONTACT_MAX, Config, ContactCallback, Content, MethodError, Picture, Presence, ReadOptions,
     Start, ViewKey, WantError,
@@ -29,40 +29,19 @@ use crate::types::{Consistency, Index, SERVERS_SERVICE};
 
 /// What the tasks that read have told and nobody has looked at yet.
 const TOLD_MAX: usize = 64;
-/// How often in a row a view may be told something older than what it holds before that is believed.
-/// Servers that lag behind say so now and then; those that count anew go on doing so.
-pub(super) const REGRESSIONS_MAX: u8 = 3;
 /// Share of all views that goes at a time when there are too many, so that the oldest are not looked
 /// for at each one.
 const EVICTED_SHARE: usize = 64;
 
-/// Somebody wants something.
+type Reply = oneshot::Sender<Result<Presence, WantError>>;
+
+/// A request for one name.
 #[derive(Debug)]
 pub(super) struct Ask {
     pub(super) wanted: ViewKey,
     /// Whether memory is not enough.
     pub(super) fresh: bool,
-    pub(super) answer: oneshot::Sender<Result<Presence, WantError>>,
-}
-
-/// What a task that reads tells.
-#[derive(Debug)]
-pub(super) enum ReadReport {
-    /// A read that somebody waits for has ended.
-    Read {
-        wanted: ViewKey,
-        fresh: bool,
-        outcome: Result<Picture, MethodError>,
-    },
-    /// A view was read again; nothing has changed if there is no picture.
-    Followed {
-        wanted: ViewKey,
-        life: u64,
-        last_contact: Duration,
-        picture: Option<Picture>,
-    },
-    /// A server is there, and heard from the leader so long ago.
-    Contact(Duration),
+    pub(super) answer: Reply,
 }
 
 /// Something that exists and is kept current.
@@ -70,10 +49,8 @@ pub(super) enum ReadReport {
 struct View {
     life: u64,
     index: Index,
-    /// Whether anything was told of it yet; only `consul` is kept before.
-    told: bool,
-    /// Whether it exists; only `consul` is kept otherwise.
-    exists: bool,
+    /// The last answer of a server. Only `consul` is kept before the first, or while it is missing.
+    presence: Option<Presence>,
     regressions: u8,
     used: Instant,
     /// Ends its follower.
@@ -83,9 +60,9 @@ struct View {
 /// Those who wait for one read.
 #[derive(Debug, Default)]
 struct Waiters {
-    now: Vec<oneshot::Sender<Result<Presence, WantError>>>,
+    now: Vec<Reply>,
     /// Those who came when the read had begun, and want one that begins later.
-    next: Vec<oneshot::Sender<Result<Presence, WantError>>>,
+    next: Vec<Reply>,
 }
 
 /// What is counted.
@@ -117,12 +94,6 @@ pub(super) struct Keeper {
     told: mpsc::Receiver<ReadReport>,
     counts: Counts,
     tasks: Tasks,
-}
-
-impl fmt::Debug for Keeper {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("Keeper").finish_non_exhaustive()
-    }
 }
 
 impl Counts {
@@ -194,7 +165,7 @@ impl Keeper {
             tasks: tasks.clone(),
         };
         if let Ok(servers) = SERVERS_SERVICE.parse() {
-            keeper.keep(ViewKey::Service(servers), Index::ZERO, false);
+            keeper.keep(ViewKey::Service(servers), Index::ZERO, None);
         }
         keeper
     }
@@ -220,16 +191,12 @@ impl Keeper {
 
     fn ask(&mut self, ask: Ask) {
         let now = clock::now();
-        let view = self.views.get_mut(&ask.wanted).filter(|view| view.told);
-        let is_first = view.is_none();
+        let view = self.views.get_mut(&ask.wanted);
+        let known = view.and_then(|view| Some((view.presence?, view)));
+        let is_first = known.is_none();
         if !ask.fresh {
-            if let Some(view) = view {
+            if let Some((presence, view)) = known {
                 view.used = now;
-                let presence = if view.exists {
-                    Presence::Present
-                } else {
-                    Presence::Missing
-                };
                 return tell(ask.answer, Ok(presence));
             }
             if self.missing.holds(&ask.wanted, now) {
@@ -259,11 +226,7 @@ impl Keeper {
     }
 
     /// Begins a read that there is room for.
-    fn begin(
-        &mut self,
-        (wanted, fresh): (ViewKey, bool),
-        waiting: Vec<oneshot::Sender<Result<Presence, WantError>>>,
-    ) {
+    fn begin(&mut self, (wanted, fresh): (ViewKey, bool), waiting: Vec<Reply>) {
         self.counts.first.inc();
         let how = ReadOptions {
             consistency: if fresh {
@@ -312,6 +275,7 @@ impl Keeper {
                     && let Err(error) = self.take(&wanted, picture)
                 {
                     tracing::error!("{wanted} cannot be kept current: {error}");
+                    // The view is too old now to be answered from.
                     self.give_up(&wanted);
                     return;
                 }
@@ -320,8 +284,7 @@ impl Keeper {
         }
     }
 
-    /// What a server says of a view is not taken in: what is held is too old to be answered, and the
-    /// next query reads it anew.
+    /// Removes a view, unless it is that of `consul`. The next query reads it anew.
     fn give_up(&mut self, wanted: &ViewKey) {
         if !is_pinned(wanted)
             && let Err(error) = self.remove(wanted)
@@ -373,18 +336,15 @@ impl Keeper {
     fn take(&mut self, wanted: &ViewKey, picture: Picture) -> Result<Presence, HoldError> {
         let now = clock::now();
         let index = picture.index;
-        if let Some(view) = self.views.get_mut(wanted).filter(|view| view.told) {
-            if index < view.index && !(picture.follows && view.regressions >= REGRESSIONS_MAX) {
+        if let Some(view) = self.views.get_mut(wanted)
+            && let Some(presence) = view.presence
+            && index < view.index
+        {
+            if !(picture.follows && view.regressions >= REGRESSIONS_MAX) {
                 view.regressions += u8::from(picture.follows);
-                return Ok(if view.exists {
-                    Presence::Present
-                } else {
-                    Presence::Missing
-                });
+                return Ok(presence);
             }
-            if index < view.index {
-                self.held.begin_anew();
-            }
+            self.held.begin_anew();
         }
         let Some(content) = picture.content else {
             self.missing.put(wanted.clone(), now);
@@ -400,16 +360,16 @@ impl Keeper {
             }
             (_, Content::Node(node)) => self.held.put_node(&node, index)?,
             (ViewKey::Address(ip), Content::Owner(owner)) => {
-                self.held.writer().set_owner(*ip, Some(owner));
+                self.held.writer.set_owner(*ip, Some(owner));
             }
             (_, Content::Service(_) | Content::Owner(_)) => {}
         }
         match self.views.get_mut(wanted) {
             Some(view) => {
                 view.index = index;
-                (view.told, view.exists, view.regressions) = (true, true, 0);
+                (view.presence, view.regressions) = (Some(Presence::Present), 0);
             }
-            None => self.keep(wanted.clone(), index, true),
+            None => self.keep(wanted.clone(), index, Some(Presence::Present)),
         }
         Ok(Presence::Present)
     }
@@ -420,7 +380,7 @@ impl Keeper {
         match self.views.get_mut(wanted) {
             Some(view) if pinned => {
                 view.index = index;
-                (view.told, view.exists, view.regressions) = (true, false, 0);
+                (view.presence, view.regressions) = (Some(Presence::Missing), 0);
                 self.let_go(wanted)
             }
             Some(_) => self.remove(wanted),
@@ -429,7 +389,7 @@ impl Keeper {
     }
 
     /// Begins to keep something current.
-    fn keep(&mut self, wanted: ViewKey, index: Index, told: bool) {
+    fn keep(&mut self, wanted: ViewKey, index: Index, presence: Option<Presence>) {
         self.lives += 1;
         let stop = CancellationToken::new();
         let follower = Follower {
@@ -451,8 +411,7 @@ impl Keeper {
         let view = View {
             life: self.lives,
             index,
-            told,
-            exists: told,
+            presence,
             regressions: 0,
             used: clock::now(),
             _follower: stop.drop_guard(),
@@ -473,7 +432,7 @@ impl Keeper {
             ViewKey::Service(name) => self.held.drop_service(name),
             ViewKey::Node(name) => self.held.drop_node(name),
             ViewKey::Address(ip) => {
-                self.held.writer().set_owner(*ip, None);
+                self.held.writer.set_owner(*ip, None);
                 Ok(())
             }
         }
@@ -522,9 +481,7 @@ impl Keeper {
         });
         let unused: Vec<_> = views.map(|(wanted, _)| wanted.clone()).collect();
         for wanted in unused {
-            if let Err(error) = self.remove(&wanted) {
-                tracing::error!("{wanted} cannot be let go of: {error}");
-            }
+            self.give_up(&wanted);
         }
     }
 
@@ -555,10 +512,7 @@ fn is_pinned(wanted: &ViewKey) -> bool {
     matches!(wanted, ViewKey::Service(name) if name.as_str() == SERVERS_SERVICE)
 }
 
-fn tell(
-    answer: oneshot::Sender<Result<Presence, WantError>>,
-    outcome: Result<Presence, WantError>,
-) {
+fn tell(answer: Reply, outcome: Result<Presence, WantError>) {
     // Whoever asked may have given up.
     drop(answer.send(outcome));
 }

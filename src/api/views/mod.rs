@@ -19,15 +19,16 @@ mod heartbeat;
 mod held;
 mod keeper;
 mod missing;
+mod shared;
 mod source;
 #[cfg(test)]
 mod tests;
 
-use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use smart_default::SmartDefault;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::MethodError;
@@ -40,24 +41,17 @@ use self::keeper::{Ask, Keeper};
 pub(super) use self::source::{CONTACT_MAX, Content, Picture, PictureFuture, ReadOptions, Source};
 
 /// What DNS may want.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, derive_more::Display)]
 pub enum ViewKey {
     /// All instances of a service.
+    #[display("service {:?}", _0.as_str())]
     Service(ServiceName),
     /// A node.
+    #[display("node {:?}", _0.as_str())]
     Node(NodeName),
     /// Who has an address.
+    #[display("address {_0}")]
     Address(IpAddr),
-}
-
-impl fmt::Display for ViewKey {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Service(name) => write!(formatter, "service {:?}", name.as_str()),
-            Self::Node(name) => write!(formatter, "node {:?}", name.as_str()),
-            Self::Address(ip) => write!(formatter, "address {ip}"),
-        }
-    }
 }
 
 /// Whether something exists, as a server has said.
@@ -87,54 +81,46 @@ pub enum WantError {
 }
 
 /// Bounds and times of views.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, SmartDefault)]
 pub(super) struct Config {
     /// Views in all.
+    #[default(8_192)]
     views_max: usize,
     /// Of those, addresses: servers have no index by which they find one, and none tells changes.
+    #[default(256)]
     addresses_max: usize,
     /// A view that nobody has used for this long goes.
+    #[default(Duration::from_secs(600))]
     unused_max: Duration,
     /// The same for an address, which is read again and again meanwhile.
+    #[default(Duration::from_secs(30))]
     address_unused_max: Duration,
     /// Names that are known to be missing.
+    #[default(4_096)]
     missing_max: usize,
     /// How long one is believed to be.
+    #[default(Duration::from_secs(1))]
     missing_time: Duration,
     /// First reads in a second.
+    #[default(500)]
     first_per_second: u32,
     /// First reads at a time.
+    #[default(64)]
     first_max: usize,
     /// Of those, addresses: a server looks through all that it has for each.
+    #[default(8)]
     addresses_first_max: usize,
     /// Longest time for one.
+    #[default(Duration::from_secs(3))]
     first_limit: Duration,
     /// Who may wait to be looked at.
+    #[default(4_096)]
     asks_max: usize,
     /// How often unused views are looked for.
+    #[default(Duration::from_secs(5))]
     sweep: Duration,
     /// Times of the reads that keep views current.
-    pace: follow::Pace,
-}
-
-impl Default for Config {
-    fn default() -> Self {
-        Self {
-            views_max: 8_192,
-            addresses_max: 256,
-            unused_max: Duration::from_secs(600),
-            address_unused_max: Duration::from_secs(30),
-            missing_max: 4_096,
-            missing_time: Duration::from_secs(1),
-            first_per_second: 500,
-            first_max: 64,
-            addresses_first_max: 8,
-            first_limit: Duration::from_secs(3),
-            asks_max: 4_096,
-            sweep: Duration::from_secs(5),
-            pace: follow::Pace::default(),
-        }
-    }
+    pace: shared::Pace,
 }
 
 /// Is told how old what a server answered from is.

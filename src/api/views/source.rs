@@ -1,7 +1,6 @@
 //! What views are made of: reads of one thing at a time, and what they tell.
 
 use std::fmt::Debug;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -63,8 +62,7 @@ impl Picture {
 }
 
 /// A read under way.
-pub(in crate::api) type PictureFuture<'a> =
-    Pin<Box<dyn Future<Output = Result<Picture, MethodError>> + Send + 'a>>;
+pub(in crate::api) type PictureFuture<'a> = BoxFuture<'a, Result<Picture, MethodError>>;
 
 /// Whoever can be asked: servers, or what stands for them in tests.
 pub(in crate::api) trait Source: Debug + Send + Sync + 'static {

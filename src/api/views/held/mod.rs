@@ -14,11 +14,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::store::Refusal;
 use crate::store::catalog::{
     Catalog, Deregistration, Instance, NodeEntry, Operation, Registration,
 };
-use crate::store::{Command, Corrupt, Outcome, Writer};
+use crate::store::{Command, Corrupt, Outcome, Refusal, Writer};
 use crate::types::{Check, CheckId, Index, Node, NodeName, ServiceId, ServiceName};
 
 /// Why a picture was not taken in. Nothing changed.
@@ -35,7 +34,7 @@ pub(super) enum HoldError {
 /// The catalog, with what is known of where its parts came from.
 #[derive(Debug)]
 pub(super) struct ViewCatalog {
-    writer: Writer,
+    pub(super) writer: Writer,
     /// Services that are held, with the index of the picture.
     services: BTreeMap<ServiceName, Index>,
     nodes: BTreeMap<NodeName, NodeIndexes>,
@@ -113,10 +112,10 @@ impl ViewCatalog {
     /// # Errors
     /// [`HoldError`].
     pub(super) fn put_node(&mut self, node: &Node, index: Index) -> Result<(), HoldError> {
-        let mut told = self.nodes.get(&node.name).copied().unwrap_or_default();
+        let mut told = self.indexes_of(&node.name);
         if told.node <= index {
             let registration = register_node(node, Vec::new());
-            self.apply(vec![Operation::Register(Box::new(registration))])?;
+            self.apply(vec![registration.into()])?;
             told.node = index;
         }
         told.wanted = true;
@@ -139,14 +138,10 @@ impl ViewCatalog {
             .is_some_and(|it| it.instances().count() > 0);
         if !is_host {
             self.nodes.remove(name);
-            self.apply(vec![gone(Deregistration::Node(name.clone()))])?;
+            let node = Deregistration::Node(name.clone());
+            self.apply(vec![Operation::Deregister(node)])?;
         }
         Ok(())
-    }
-
-    /// The catalog.
-    pub(super) fn writer(&mut self) -> &mut Writer {
-        &mut self.writer
     }
 
     /// Believes whatever comes next, however small its index: servers have begun to count anew.
@@ -175,15 +170,15 @@ impl ViewCatalog {
     /// Forgets the nodes of a service that are not in the catalog any more.
     fn forget_nodes(&mut self, before: &Catalog, name: &ServiceName) {
         let state = self.writer.catalog();
-        for instance in before
-            .service(name)
-            .into_iter()
-            .flat_map(|it| it.instances())
-        {
+        for instance in instances_of(before, name) {
             if state.node(&instance.node).is_none() {
                 self.nodes.remove(&instance.node);
             }
         }
+    }
+
+    fn indexes_of(&self, node: &NodeName) -> NodeIndexes {
+        self.nodes.get(node).copied().unwrap_or_default()
     }
 
     /// The index of the picture that an instance or check of this service is from.
@@ -196,11 +191,7 @@ impl Change<'_> {
     /// What turns what is held of the service into `picture`.
     fn replace(&mut self, picture: &Catalog) {
         let mut rows: BTreeMap<&NodeName, Vec<&Instance>> = BTreeMap::new();
-        for instance in picture
-            .service(self.name)
-            .into_iter()
-            .flat_map(|it| it.instances())
-        {
+        for instance in instances_of(picture, self.name) {
             rows.entry(&instance.node).or_default().push(instance);
         }
         for (name, instances) in &rows {
@@ -220,7 +211,7 @@ impl Change<'_> {
     fn put_node(&mut self, entry: &NodeEntry) {
         let name = &entry.node.name;
         let current = self.before.node(name);
-        let mut told = self.held.nodes.get(name).copied().unwrap_or_default();
+        let mut told = self.held.indexes_of(name);
         if told.checks <= self.index {
             told.checks = self.index;
             let checks = entry.node_checks();
@@ -291,23 +282,15 @@ impl Change<'_> {
         }
         let holder = match entry.owner_of(known) {
             Some(instance) => self.held.index_of(&instance.service.name),
-            None => {
-                self.held
-                    .nodes
-                    .get(&entry.node.name)
-                    .copied()
-                    .unwrap_or_default()
-                    .checks
-            }
+            None => self.held.indexes_of(&entry.node.name).checks,
         };
         holder > self.index
     }
 
     /// Removes the instances that are not in `picture`, and nodes that nobody needs without them.
     fn remove_gone(&mut self, picture: &Catalog, rows: &BTreeMap<&NodeName, Vec<&Instance>>) {
-        let old = self.before.service(self.name).into_iter();
         let mut left: BTreeMap<&NodeName, BTreeSet<&ServiceId>> = BTreeMap::new();
-        for instance in old.flat_map(|it| it.instances()) {
+        for instance in instances_of(self.before, self.name) {
             let host = picture.node(&instance.node);
             let stays = host.and_then(|it| it.instance(&instance.service.id));
             if stays.is_none_or(|it| it.service.name != *self.name) {
@@ -330,17 +313,20 @@ impl Change<'_> {
     }
 
     fn register(&mut self, registration: Registration) {
-        let registration = Box::new(registration);
-        self.operations.push(Operation::Register(registration));
+        self.operations.push(registration.into());
     }
 
     fn remove(&mut self, what: Deregistration) {
-        self.operations.push(gone(what));
+        self.operations.push(Operation::Deregister(what));
     }
 }
 
-fn gone(what: Deregistration) -> Operation {
-    Operation::Deregister(what)
+fn instances_of<'a>(
+    catalog: &'a Catalog,
+    name: &ServiceName,
+) -> impl Iterator<Item = &'a Arc<Instance>> + use<'a> {
+    let service = catalog.service(name).into_iter();
+    service.flat_map(|it| it.instances())
 }
 
 /// A node without its id, with checks of its own.

@@ -239,12 +239,20 @@ impl World {
                 self.register(node, None, None, Some(check(id, owner, status)));
             }
             Step::LeaveInstance(node, of) => {
-                self.order(gone(Deregistration::Service(node_name(node), id(of))));
+                self.order(Operation::Deregister(Deregistration::Service(
+                    node_name(node),
+                    id(of),
+                )));
             }
             Step::LeaveCheck(node, of) => {
-                self.order(gone(Deregistration::Check(node_name(node), check_id(of))));
+                self.order(Operation::Deregister(Deregistration::Check(
+                    node_name(node),
+                    check_id(of),
+                )));
             }
-            Step::LeaveNode(node) => self.order(gone(Deregistration::Node(node_name(node)))),
+            Step::LeaveNode(node) => {
+                self.order(Operation::Deregister(Deregistration::Node(node_name(node))));
+            }
             Step::Look(name) => self.look(&service_name(name)),
             Step::Take(name) => self.take(&service_name(name)),
             Step::Drop(name) => self.leave(&service_name(name)),
