@@ -9,6 +9,8 @@
 
 #[path = "support/disk.rs"]
 mod disk;
+#[path = "support/log_load.rs"]
+mod log_load;
 mod support;
 
 use std::fs;
@@ -17,8 +19,8 @@ use std::time::Duration;
 
 use criterion::{BenchmarkId, Criterion, Throughput};
 use disk::Place;
-use herald::raft::{Load, open_load, run_load};
 use herald::task::Tasks;
+use log_load::Load;
 use tokio::runtime::Runtime;
 
 #[global_allocator]
@@ -89,7 +91,7 @@ fn growth(runtime: &Runtime, place: &Place) {
     );
     for (end, directory) in [("an end", &directory), ("a kill", &image)] {
         let tasks = Tasks::new();
-        let opened = runtime.block_on(open_load(directory, &tasks));
+        let opened = runtime.block_on(log_load::open(directory, &tasks));
         let (entries, took) = opened.expect("the log opens");
         println!("raft/open: {entries} entries after {end} in {took:?}");
     }
@@ -97,7 +99,7 @@ fn growth(runtime: &Runtime, place: &Place) {
 
 async fn run(directory: Option<&Path>, image: Option<&Path>, load: Load) -> Duration {
     let tasks = Tasks::new();
-    let took = run_load(directory, image, load, &tasks).await;
+    let took = log_load::run(directory, image, load, &tasks).await;
     if image.is_none()
         && let Some(directory) = directory
     {

@@ -7,6 +7,8 @@
 //! **Invariant**: acknowledged means durable on a majority and applied here.
 //! **Invariant**: openraft is named in this module only.
 
+mod core;
+mod error;
 mod log_store;
 mod network;
 mod node;
@@ -25,10 +27,11 @@ pub mod types;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use smart_default::SmartDefault;
 use tokio::sync::watch;
 
 use crate::document::Field;
@@ -40,10 +43,12 @@ use crate::task::Tasks;
 use crate::tls::Tls;
 use crate::types::{Consistency, Index, NodeId, RequestContext};
 
+pub use error::{ChangeError, FreshError, ProposeError, StartError};
+// For `benches/raft.rs`.
 #[doc(hidden)]
-pub use log_store::{Load, LoadError, open_load, run_load};
+pub use log_store::{LogStore, OpenError};
 pub use node::Storage;
-pub use proposer::{Bounds, ProposeError};
+pub use proposer::Bounds;
 pub use recover::{RecoverError, StoppedServer};
 pub use status::{Role, Server, Status};
 pub use types::{ClusterRelation, Contact, Identity, Peer, ServerId};
@@ -123,43 +128,6 @@ impl Peers for () {
     }
 }
 
-/// Why Raft does not start.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    /// The system refuses a thread.
-    #[error("cannot start a thread: {0}")]
-    Thread(#[source] std::io::Error),
-    /// The log cannot be opened or read; the text names the file and, where it is damaged, the
-    /// repair.
-    #[error("{0}")]
-    Log(String),
-}
-
-/// Why a server cannot be made a member, or be one no more. Safe to try again.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ChangeError {
-    /// This server does not lead.
-    #[error("this server does not lead")]
-    NotLeading,
-    /// Another change is under way.
-    #[error("another change of the servers is under way")]
-    UnderWay,
-    /// It failed for another reason.
-    #[error("{0}")]
-    Failed(String),
-}
-
-/// Why a read cannot be as fresh as it is to be. Nothing changed; safe to retry.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum FreshError {
-    /// There is no leader, or none was heard in time.
-    #[error("No cluster leader")]
-    NoLeader,
-    /// The leader could not show in time that it leads still.
-    #[error("not ready to serve consistent reads")]
-    NotReady,
-}
-
 /// A change of who the servers are. Only the leader carries it out.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
@@ -176,18 +144,13 @@ pub enum Change {
 }
 
 /// This server's part in the cluster. Clones lead to the same; with the last one, it ends.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Raft {{ .. }}")]
 pub struct Raft {
     node: Arc<node::Node>,
     proposer: proposer::Proposer,
     status: watch::Receiver<Arc<Status>>,
     handler: Arc<dyn ConnectionHandler>,
-}
-
-impl std::fmt::Debug for Raft {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("Raft").finish_non_exhaustive()
-    }
 }
 
 /// Starts Raft around the catalog's one writer, on what the server has kept. Once this returns, the
@@ -203,40 +166,11 @@ pub async fn start(
     tasks: &Tasks,
 ) -> Result<Raft, StartError> {
     let (cluster, known) = watch::channel(None);
-    let (id, tls) = (storage.id(), storage.tls());
+    let (id, tls) = (storage.config.id, storage.config.tls.clone());
     let network = network::Network::new(id, known, peers, tls, metrics, tasks);
     let asks: Arc<dyn peer::Asks> = Arc::new(network.ask());
     let wires = (network, asks, cluster);
-    start_with(storage, writer, wires, metrics, tasks).await
-}
-
-/// What reaches others, what asks them, and what is told of the cluster that this server is in.
-type Wires<N> = (N, Arc<dyn peer::Asks>, watch::Sender<Option<u128>>);
-
-/// Starts Raft over any network.
-async fn start_with<N>(
-    storage: Storage,
-    writer: Writer,
-    wires: Wires<N>,
-    metrics: &Metrics,
-    tasks: &Tasks,
-) -> Result<Raft, StartError>
-where
-    N: openraft::RaftNetworkFactory<types::Types>,
-    N::Network: openraft::network::NetSnapshot<types::Types, SnapshotData = snapshots::Image>,
-{
-    let id = storage.id();
-    let started = node::start(storage, writer, wires, metrics, tasks);
-    let (node, proposer) = started.await?;
-    let answers = Arc::<node::Node>::clone(&node);
-    let handler = network::handler(id, answers, metrics, tasks);
-    let status = node.core.status.subscribe();
-    Ok(Raft {
-        node,
-        proposer,
-        status,
-        handler,
-    })
+    node::start(storage, writer, wires, metrics, tasks).await
 }
 
 /// A cluster of one server with its log in memory, which leads once this returns.
@@ -351,7 +285,9 @@ impl Raft {
     /// # Errors
     /// [`ChangeError::Failed`].
     pub async fn bootstrap(&self, servers: BTreeMap<ServerId, Peer>) -> Result<(), ChangeError> {
-        self.node.bootstrap(servers).await
+        let node = Arc::clone(&self.node);
+        let found = async move { node.found(servers).await };
+        self.node.change_on_thread(found).await
     }
 
     /// Whether the server at `address` is in a cluster already.
@@ -393,11 +329,19 @@ impl Raft {
     /// If this server leads, makes another voter lead, and waits for that, at most a few seconds.
     /// Whether this server does not lead any more.
     pub async fn step_down(&self) -> bool {
-        self.node.step_down().await
+        let core = self.node.core.clone();
+        let moved = self.node.on_thread(async move { core.step_down().await });
+        // A server that has stopped does not lead.
+        moved.await.unwrap_or(true)
     }
 
     /// Serves other servers' connections (first octet 0x48).
     pub fn handler(&self) -> Arc<dyn ConnectionHandler> {
         Arc::clone(&self.handler)
     }
+}
+
+/// Locks a mutex even if it is poisoned: no change in this module is left half made by a panic.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -4,35 +4,24 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
+use async_trait::async_trait;
 use bytes::Bytes;
-use openraft::alias::{SnapshotMetaOf, VoteOf};
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
-};
 use serde::{Deserialize, Serialize};
 
-use crate::rpc::BoxFuture;
 use crate::store::Outcome;
 use crate::types::{Consistency, Index};
 
 use super::snapshots::{Image, PartialSnapshot};
-use super::types::{Peer, ServerId, Types};
+use super::types::{
+    AppendRequest, AppendResponse, Newest, Peer, ServerId, SnapshotMeta, SnapshotResponse,
+    TransferRequest, TransferResponse, Vote, VoteRequest, VoteResponse,
+};
 use super::{FreshError, Identity, ProposeError};
 
 /// A failure of the node itself, as text: it has stopped, or its storage failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct NodeFailure(pub(super) String);
-
-/// The newest numbers that a server has.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Newest {
-    /// Term that it is in.
-    pub(super) term: u64,
-    /// Position of the last entry of its log.
-    pub(super) index: u64,
-}
 
 /// What a server says of itself to whoever asks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,19 +33,13 @@ pub(super) struct Introduction {
 }
 
 /// The answers of one server.
+#[async_trait]
 pub(super) trait Answers: Send + Sync + 'static {
     /// Entries of the leader, or its heartbeat.
-    fn append(
-        &self,
-        request: AppendEntriesRequest<Types>,
-    ) -> BoxFuture<'_, Result<AppendEntriesResponse<Types>, NodeFailure>>;
+    async fn append(&self, request: AppendRequest) -> Result<AppendResponse, NodeFailure>;
 
     /// A candidate asks for this server's vote; with `before`, whether it would get it (pre-vote).
-    fn vote(
-        &self,
-        request: VoteRequest<Types>,
-        before: bool,
-    ) -> BoxFuture<'_, Result<VoteResponse<Types>, NodeFailure>>;
+    async fn vote(&self, request: VoteRequest, before: bool) -> Result<VoteResponse, NodeFailure>;
 
     /// Where the octets of a snapshot that server `from` sends are to be kept until it is whole. If
     /// that leads, as far as this server knows, an unfinished one of somebody else makes room.
@@ -66,24 +49,21 @@ pub(super) trait Answers: Send + Sync + 'static {
     fn incoming(&self, from: ServerId) -> Result<PartialSnapshot, NodeFailure>;
 
     /// A snapshot of the leader has arrived whole.
-    fn install(
+    async fn install(
         &self,
-        vote: VoteOf<Types>,
-        meta: SnapshotMetaOf<Types>,
+        vote: Vote,
+        meta: SnapshotMeta,
         image: Image,
-    ) -> BoxFuture<'_, Result<SnapshotResponse<Types>, NodeFailure>>;
+    ) -> Result<SnapshotResponse, NodeFailure>;
 
     /// The leader gives its place to another server.
-    fn transfer(
-        &self,
-        request: TransferLeaderRequest<Types>,
-    ) -> BoxFuture<'_, Result<TransferLeaderResponse<Types>, NodeFailure>>;
+    async fn transfer(&self, request: TransferRequest) -> Result<TransferResponse, NodeFailure>;
 
     /// A follower forwards commands in their stored form, in this order. One result each.
-    fn propose(&self, commands: Vec<Bytes>) -> BoxFuture<'_, Vec<Result<Outcome, ProposeError>>>;
+    async fn propose(&self, commands: Vec<Bytes>) -> Vec<Result<Outcome, ProposeError>>;
 
     /// A follower asks for the position that a read must have seen.
-    fn read_index(&self, consistency: Consistency) -> BoxFuture<'_, Result<Index, FreshError>>;
+    async fn read_index(&self, consistency: Consistency) -> Result<Index, FreshError>;
 
     /// The cluster that this server is in; `None` before it has entered one.
     fn cluster(&self) -> Option<u128>;
@@ -92,7 +72,7 @@ pub(super) trait Answers: Send + Sync + 'static {
     ///
     /// # Errors
     /// It is in another one, or cannot keep that.
-    fn enter(&self, cluster: u128) -> BoxFuture<'_, Result<(), NodeFailure>>;
+    async fn enter(&self, cluster: u128) -> Result<(), NodeFailure>;
 
     /// Whether this server has a log, so that it is a part of a cluster already. A vote that it has
     /// given makes it none.
@@ -121,26 +101,27 @@ pub(super) enum AskError {
 
 /// What a server asks of another one for those who have asked it: the other side of the last
 /// methods of [`Answers`].
+#[async_trait]
 pub(super) trait Asks: Send + Sync + 'static {
     /// Forwards commands to the server that is taken for the leader. One result each.
-    fn propose(
+    async fn propose(
         &self,
         leader: ServerId,
         address: SocketAddr,
         commands: Vec<Bytes>,
-    ) -> BoxFuture<'_, Result<Vec<Result<Outcome, ProposeError>>, AskError>>;
+    ) -> Result<Vec<Result<Outcome, ProposeError>>, AskError>;
 
     /// Asks for the position that a read must have seen.
-    fn read_index(
+    async fn read_index(
         &self,
         leader: ServerId,
         address: SocketAddr,
         consistency: Consistency,
-    ) -> BoxFuture<'_, Result<Result<Index, FreshError>, AskError>>;
+    ) -> Result<Result<Index, FreshError>, AskError>;
 
     /// Whether the server there is in a cluster.
-    fn is_in_cluster(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<bool>>;
+    async fn is_in_cluster(&self, address: SocketAddr) -> io::Result<bool>;
 
     /// Calls server `id` there and asks who it is, without telling it of this server's cluster.
-    fn identify(&self, id: ServerId, address: SocketAddr) -> BoxFuture<'_, io::Result<Identity>>;
+    async fn identify(&self, id: ServerId, address: SocketAddr) -> io::Result<Identity>;
 }

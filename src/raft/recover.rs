@@ -13,19 +13,20 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::time::Duration;
 
-use openraft::alias::{EntryOf, LogIdOf, VoteOf};
+use futures_util::TryStreamExt as _;
 use openraft::storage::{RaftLogReader as _, RaftLogStorage as _};
 use openraft::{EntryPayload, Membership};
 
 use crate::task::Tasks;
 
-use super::log_store::{Claim, LogStore, OpenError};
-use super::node::forget_lack;
+use super::core::recall::forget_lack;
+use super::log_store::{LogStore, OpenError};
 use super::snapshots::Kept;
 use super::status::Server;
-use super::types::{Peer, ServerId, Types};
+use super::types::{Entry, LogId, Peer, ServerId, Vote};
 
 /// Longest wait until the log is closed.
 const END: Duration = Duration::from_secs(10);
@@ -79,8 +80,7 @@ impl StoppedServer {
             error => RecoverError::Open(error.to_string()),
         };
         let tasks = Tasks::new();
-        let claim = Claim::take(directory).map_err(refused)?;
-        let log = LogStore::open_claimed(Some(claim), &tasks).map_err(refused)?;
+        let log = LogStore::open(Some(directory), &tasks).map_err(refused)?;
         let id = log.owner().ok_or(RecoverError::Stranger)?;
         let servers = servers(&log, directory).await?;
         Ok(Self {
@@ -118,7 +118,7 @@ impl StoppedServer {
         let last = self.log.last().ok_or(RecoverError::Stranger)?;
         let voted = self.log.read_vote().await?;
         let term = voted.map_or(0, |vote| vote.leader_id.term);
-        let vote = VoteOf::<Types>::new_committed(term.max(last.leader_id.term) + 1, self.id);
+        let vote = Vote::new_committed(term.max(last.leader_id.term) + 1, self.id);
         let servers = Membership::new(
             vec![[self.id].into()],
             BTreeMap::from([(self.id, peer.clone())]),
@@ -126,8 +126,8 @@ impl StoppedServer {
         // The new id first: should this end half-way, the old cluster does not take the server in.
         self.log.set_cluster(rand::random()).await?;
         self.log.save_vote(&vote).await?;
-        let entry = EntryOf::<Types> {
-            log_id: LogIdOf::<Types>::new(vote.leader_id, last.index + 1),
+        let entry = Entry {
+            log_id: LogId::new(vote.leader_id, last.index + 1),
             payload: EntryPayload::Membership(servers.map_err(io::Error::other)?),
         };
         self.log.append_durably(entry).await?;
@@ -167,20 +167,11 @@ impl StoppedServer {
 /// The servers of the newest entry that says who they are; where the log has none, of the snapshot.
 async fn servers(log: &LogStore, directory: &Path) -> Result<Vec<Server>, RecoverError> {
     let mut log = log.clone();
-    let state = log.get_log_state().await?;
-    let mut next = state
-        .last_purged_log_id
-        .map_or(0, |purged| purged.index + 1);
-    let end = state.last_log_id.map_or(0, |last| last.index + 1);
+    let mut entries = pin!(log.entries_stream(..).await);
     let mut newest = None;
-    while next < end {
-        let entries = log.limited_get_log_entries(next, end).await?;
-        let Some(last) = entries.last() else { break };
-        next = last.log_id.index + 1;
-        for entry in entries {
-            if let EntryPayload::Membership(servers) = entry.payload {
-                newest = Some(servers);
-            }
+    while let Some(entry) = entries.try_next().await? {
+        if let EntryPayload::Membership(servers) = entry.payload {
+            newest = Some(servers);
         }
     }
     if newest.is_none() {
@@ -189,14 +180,5 @@ async fn servers(log: &LogStore, directory: &Path) -> Result<Vec<Server>, Recove
         let meta = kept.newest().map(|(meta, _)| meta);
         newest = meta.map(|meta| meta.last_membership.membership().clone());
     }
-    let Some(newest) = newest else {
-        return Ok(Vec::new());
-    };
-    let voters: Vec<_> = newest.voter_ids().collect();
-    let server = |(id, peer): (&ServerId, &Peer)| Server {
-        id: *id,
-        peer: peer.clone(),
-        voter: voters.contains(id),
-    };
-    Ok(newest.nodes().map(server).collect())
+    Ok(newest.as_ref().map(Server::all_of).unwrap_or_default())
 }

@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use openraft::alias::{SnapshotOf, VoteOf};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
@@ -19,7 +20,6 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
 
-use crate::rpc::BoxFuture;
 use crate::store::Outcome;
 use crate::types::{Consistency, Index};
 
@@ -269,40 +269,37 @@ fn copy(node: &Node, from: ServerId, image: &Image) -> io::Result<Image> {
     incoming.finish()
 }
 
+#[async_trait]
 impl Asks for Connection {
-    fn propose(
+    async fn propose(
         &self,
         leader: ServerId,
         _: SocketAddr,
         commands: Vec<Bytes>,
-    ) -> BoxFuture<'_, Result<Vec<Result<Outcome, ProposeError>>, AskError>> {
-        Box::pin(async move {
-            let connection = self.towards(leader);
-            connection
-                .asked(async |node| node.propose(commands).await)
-                .await
-        })
+    ) -> Result<Vec<Result<Outcome, ProposeError>>, AskError> {
+        let connection = self.towards(leader);
+        connection
+            .asked(async |node| node.propose(commands).await)
+            .await
     }
 
-    fn read_index(
+    async fn read_index(
         &self,
         leader: ServerId,
         _: SocketAddr,
         consistency: Consistency,
-    ) -> BoxFuture<'_, Result<Result<Index, FreshError>, AskError>> {
-        Box::pin(async move {
-            let connection = self.towards(leader);
-            connection
-                .asked(async |node| Answers::read_index(&*node, consistency).await)
-                .await
-        })
+    ) -> Result<Result<Index, FreshError>, AskError> {
+        let connection = self.towards(leader);
+        connection
+            .asked(async |node| Answers::read_index(&*node, consistency).await)
+            .await
     }
 
-    fn is_in_cluster(&self, _: SocketAddr) -> BoxFuture<'_, io::Result<bool>> {
-        Box::pin(async { Err(io::Error::other("there are no addresses here")) })
+    async fn is_in_cluster(&self, _: SocketAddr) -> io::Result<bool> {
+        Err(io::Error::other("there are no addresses here"))
     }
 
-    fn identify(&self, _: ServerId, _: SocketAddr) -> BoxFuture<'_, io::Result<Identity>> {
-        Box::pin(async { Err(io::Error::other("there are no addresses here")) })
+    async fn identify(&self, _: ServerId, _: SocketAddr) -> io::Result<Identity> {
+        Err(io::Error::other("there are no addresses here"))
     }
 }

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use openraft::Membership;
 use tokio::time::Instant;
 
 use crate::types::Index;
@@ -20,7 +21,20 @@ pub struct Server {
     pub voter: bool,
 }
 
-/// What this server is to the others.
+impl Server {
+    /// Lists the servers of a membership, by id.
+    pub(super) fn all_of(membership: &Membership<ServerId, Peer>) -> Vec<Self> {
+        let voters: Vec<_> = membership.voter_ids().collect();
+        let server = |(id, peer): (&ServerId, &Peer)| Self {
+            id: *id,
+            peer: peer.clone(),
+            voter: voters.contains(id),
+        };
+        membership.nodes().map(server).collect()
+    }
+}
+
+/// The role of this server in its cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Role {
     /// It leads, and a majority has confirmed that recently.

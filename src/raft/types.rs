@@ -6,29 +6,37 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use derive_more::Display;
+use serde::{Deserialize, Serialize};
 
 use crate::store::Outcome;
 use crate::types::{Index, NodeId};
 
 openraft::declare_raft_types!(
     /// The types of this program's log.
-    pub(crate) Types:
+    pub Types:
         D = Proposal,
         R = Reply,
         NodeId = ServerId,
         Node = Peer,
 );
 
-/// Who a server is in the log: the id of its node.
+pub(super) type LogId = openraft::alias::LogIdOf<Types>;
+pub(super) type Vote = openraft::alias::VoteOf<Types>;
+pub(super) type Entry = openraft::alias::EntryOf<Types>;
+pub(super) type SnapshotMeta = openraft::alias::SnapshotMetaOf<Types>;
+pub(super) type StoredMembership = openraft::alias::StoredMembershipOf<Types>;
+pub(super) type AppendRequest = openraft::raft::AppendEntriesRequest<Types>;
+pub(super) type AppendResponse = openraft::raft::AppendEntriesResponse<Types>;
+pub(super) type VoteRequest = openraft::raft::VoteRequest<Types>;
+pub(super) type VoteResponse = openraft::raft::VoteResponse<Types>;
+pub(super) type TransferRequest = openraft::raft::TransferLeaderRequest<Types>;
+pub(super) type TransferResponse = openraft::raft::TransferLeaderResponse<Types>;
+pub(super) type SnapshotResponse = openraft::raft::SnapshotResponse<Types>;
+
+/// The id of a server in the log: the id of its node.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ServerId(pub u128);
-
-impl From<NodeId> for ServerId {
-    fn from(id: NodeId) -> Self {
-        Self(id.as_u128())
-    }
-}
 
 impl fmt::Display for ServerId {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -39,6 +47,12 @@ impl fmt::Display for ServerId {
 impl fmt::Debug for ServerId {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, formatter)
+    }
+}
+
+impl From<NodeId> for ServerId {
+    fn from(id: NodeId) -> Self {
+        Self(id.as_u128())
     }
 }
 
@@ -86,34 +100,21 @@ pub enum ClusterRelation {
 
 /// A command in its stored form (`store::stored`): encoded once, then the same octets on the wire
 /// and on the disk of every server.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Proposal(pub(crate) Bytes);
+#[derive(Clone, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
+#[display("a command of {} octets", _0.len())]
+pub struct Proposal(#[serde(with = "octet_string")] pub Bytes);
 
-impl fmt::Display for Proposal {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "a command of {} octets", self.0.len())
+/// Serialises [`Bytes`] as one string, not octet by octet.
+pub(super) mod octet_string {
+    use bytes::Bytes;
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub(crate) fn serialize<S: Serializer>(octets: &Bytes, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_bytes(octets)
     }
-}
 
-impl Serialize for Proposal {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_bytes(&self.0)
-    }
-}
-
-impl<'de> Deserialize<'de> for Proposal {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Octets;
-        impl serde::de::Visitor<'_> for Octets {
-            type Value = Proposal;
-            fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-                formatter.write_str("a command in its stored form")
-            }
-            fn visit_bytes<E>(self, octets: &[u8]) -> Result<Proposal, E> {
-                Ok(Proposal(Bytes::copy_from_slice(octets)))
-            }
-        }
-        deserializer.deserialize_bytes(Octets)
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
+        <&[u8]>::deserialize(from).map(Bytes::copy_from_slice)
     }
 }
 
@@ -121,25 +122,17 @@ impl<'de> Deserialize<'de> for Proposal {
 /// refused where it has more.
 pub(super) const SERVERS_MAX: usize = 64;
 
-/// What became of an entry; none for those that are no command. Never leaves this server in this
-/// form: the library wants it to be serialisable, so it refuses.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Reply(pub(crate) Option<Outcome>);
+/// The outcome of an entry; `None` if the entry is no command. It is never sent in this form, but
+/// openraft wants it to be serialisable.
+#[derive(Clone, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
+#[display("{_0:?}")]
+pub struct Reply(pub(super) Option<Outcome>);
 
-impl fmt::Display for Reply {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{:?}", self.0)
-    }
-}
-
-impl Serialize for Reply {
-    fn serialize<S: Serializer>(&self, _: S) -> Result<S::Ok, S::Error> {
-        Err(serde::ser::Error::custom("an outcome stays on its server"))
-    }
-}
-
-impl<'de> Deserialize<'de> for Reply {
-    fn deserialize<D: Deserializer<'de>>(_: D) -> Result<Self, D::Error> {
-        Err(serde::de::Error::custom("an outcome stays on its server"))
-    }
+/// The newest numbers that a server has.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Newest {
+    /// Term that it is in.
+    pub(super) term: u64,
+    /// Position of the last entry of its log.
+    pub(super) index: u64,
 }

@@ -10,11 +10,9 @@ use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
-use openraft::alias::LogIdOf;
+use crate::raft::types::LogId;
 
-use crate::raft::types::Types;
-
-use super::record::{decode_position, encode_position, seal, unseal};
+use super::record::{decode, encode, seal, unseal};
 
 /// The name of the file, and the key of what is in it.
 const NAME: &str = "decided";
@@ -30,7 +28,7 @@ impl CommitFile {
     ///
     /// # Errors
     /// The system refuses.
-    pub(super) fn open(directory: &Path) -> io::Result<(Self, Option<LogIdOf<Types>>)> {
+    pub(super) fn open(directory: &Path) -> io::Result<(Self, Option<LogId>)> {
         let mut options = File::options();
         options.read(true).write(true).create(true).truncate(false);
         let file = options.mode(0o600).open(directory.join(NAME))?;
@@ -38,14 +36,14 @@ impl CommitFile {
         let octets = file.read_at(&mut content, 0)?;
         let content = content.get(..octets).unwrap_or_default();
         let body = unseal(NAME.as_bytes(), content).ok();
-        let position = body.and_then(|body| decode_position(body).ok());
+        let position = body.and_then(|body| decode(body).ok());
         Ok((Self(file), position))
     }
 
     /// Says that the log is committed up to `position`. A disk that refuses is no reason to stop: the
     /// log says so too, a little later.
-    pub(super) fn write(&self, position: &LogIdOf<Types>) {
-        let content = seal(NAME.as_bytes(), encode_position(position));
+    pub(super) fn write(&self, position: &LogId) {
+        let content = seal(NAME.as_bytes(), encode(position));
         if let Err(error) = self.0.write_all_at(&content, 0) {
             tracing::debug!("cannot keep how far the log is committed: {error}");
         }
@@ -57,11 +55,7 @@ impl CommitFile {
 ///
 /// The end of the log may be missing that was committed, but not lasting here: then all that is there
 /// is committed if one leader wrote both, since what a leader writes follows each other.
-pub(super) fn confirmed(
-    told: LogIdOf<Types>,
-    found: Option<LogIdOf<Types>>,
-    last: Option<LogIdOf<Types>>,
-) -> Option<LogIdOf<Types>> {
+pub(super) fn confirmed(told: LogId, found: Option<LogId>, last: Option<LogId>) -> Option<LogId> {
     let last = last?;
     if told.index <= last.index {
         return found.filter(|found| *found == told);
@@ -76,6 +70,7 @@ mod tests {
     use super::*;
     use crate::raft::log_store::tests::Directory;
     use crate::raft::types::ServerId;
+    use crate::raft::types::Types;
 
     fn made() -> Directory {
         let directory = Directory::new();
@@ -83,7 +78,7 @@ mod tests {
         directory
     }
 
-    fn at(term: u64, index: u64) -> LogIdOf<Types> {
+    fn at(term: u64, index: u64) -> LogId {
         log_id::<Types>(term, ServerId(1), index)
     }
 

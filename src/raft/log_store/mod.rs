@@ -12,8 +12,8 @@ mod claim;
 mod committed;
 mod condition;
 mod disk;
+mod error;
 mod facts;
-mod load;
 mod record;
 #[cfg(test)]
 mod tests;
@@ -28,8 +28,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::stream::{self, Stream, StreamExt};
-use openraft::alias::{EntryOf, LeaderIdOf, LogIdOf, VoteOf};
+use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
+use openraft::alias::LeaderIdOf;
 use openraft::errors::LeaderChanged;
 use openraft::storage::{
     IOFlushed, LeaderBoundedStreamError, LeaderBoundedStreamResult, RaftLogReader, RaftLogStorage,
@@ -44,12 +44,12 @@ use self::disk::{Change, Disk};
 use self::facts::{Fact, Facts};
 use self::window::Window;
 use self::writer::{Shared, Waiter};
-use super::types::{ServerId, Types};
+use super::types::{Entry, LogId, Newest, ServerId, Types, Vote};
 
 pub(super) use self::claim::Claim;
 pub(super) use self::condition::{Condition, is_full, room};
-pub(super) use self::disk::{OpenError, remedy};
-pub use self::load::{Load, LoadError, open as open_load, run as run_load};
+pub use self::error::OpenError;
+pub(super) use self::error::remedy;
 
 /// Entries of at most so many octets stay in memory for those who follow closely.
 const RECENT_OCTETS_MAX: usize = 16 << 20;
@@ -60,17 +60,10 @@ const READ_OCTETS_MAX: usize = 1 << 20;
 const TOLD: Duration = Duration::from_secs(1);
 
 /// The log of one server. Clones are the same; it ends, and its file is closed, after the last one.
-#[derive(Clone)]
-pub(super) struct LogStore {
+#[derive(Clone, derive_more::Debug)]
+#[debug("LogStore {{ last: {:?}, .. }}", self.last())]
+pub struct LogStore {
     handle: Arc<Handle>,
-}
-
-impl Debug for LogStore {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let last = self.shared().look(Window::last);
-        let mut text = formatter.debug_struct("LogStore");
-        text.field("last", &last).finish_non_exhaustive()
-    }
 }
 
 /// Tells the writer when it goes.
@@ -90,17 +83,8 @@ impl LogStore {
     ///
     /// # Errors
     /// [`OpenError`].
-    pub(super) fn open(directory: Option<&Path>, tasks: &Tasks) -> Result<Self, OpenError> {
-        Self::open_with(directory, RECENT_OCTETS_MAX, tasks)
-    }
-
-    fn open_with(
-        directory: Option<&Path>,
-        recent_max: usize,
-        tasks: &Tasks,
-    ) -> Result<Self, OpenError> {
-        let claim = directory.map(Claim::take).transpose()?;
-        Self::open_in(claim, recent_max, tasks)
+    pub fn open(directory: Option<&Path>, tasks: &Tasks) -> Result<Self, OpenError> {
+        Self::open_claimed(directory.map(Claim::take).transpose()?, tasks)
     }
 
     /// Opens the log in a directory that was taken before, so that what is beside the log can be
@@ -150,12 +134,12 @@ impl LogStore {
     /// cluster could lose, so to take it for free is safe for all data; that it does not help to
     /// found two clusters at once is looked after where votes are asked for (`network::server`).
     pub(super) fn is_initialized(&self) -> bool {
-        self.shared().look(Window::last).is_some()
+        self.last().is_some()
     }
 
     /// Whether this server may have promised anything to a leader: it has voted, or has a log.
     pub(super) fn has_promised(&self) -> bool {
-        let (vote, last) = self.shared().look(|log| (log.facts().vote, log.last()));
+        let (vote, last) = self.shared().look(|log| (log.facts.vote, log.last));
         vote.is_some() || last.is_some()
     }
 
@@ -165,24 +149,25 @@ impl LogStore {
     }
 
     /// The term that this server is in, and the position of the last entry.
-    pub(super) fn newest(&self) -> (u64, u64) {
+    pub(super) fn newest(&self) -> Newest {
         self.shared().look(|log| {
-            let (vote, last) = (log.facts().vote, log.last());
+            let (vote, last) = (log.facts.vote, log.last);
             let term = vote.map_or(0, |vote| vote.leader_id.term);
-            (term, last.map_or(0, |last| last.index))
+            let index = last.map_or(0, |last| last.index);
+            Newest { term, index }
         })
     }
 
     /// Who this server takes for the leader.
     pub(super) fn leader(&self) -> Option<ServerId> {
-        let vote = self.shared().look(|log| log.facts().vote);
+        let vote = self.shared().look(|log| log.facts.vote);
         vote.filter(|vote| vote.committed)
             .map(|vote| vote.leader_id.node_id)
     }
 
     /// The cluster that this server is in.
     pub(super) fn cluster(&self) -> Option<u128> {
-        self.shared().look(|log| log.facts().cluster)
+        self.shared().look(|log| log.facts.cluster)
     }
 
     /// Keeps in which cluster this server is; returns once that lasts.
@@ -198,19 +183,19 @@ impl LogStore {
     /// # Errors
     /// The system does not tell.
     pub(super) fn is_in(directory: &Path) -> io::Result<bool> {
-        directory.join(disk::FILE).try_exists()
+        directory.join(claim::FILE).try_exists()
     }
 
     /// Position of the last entry.
-    pub(super) fn last(&self) -> Option<LogIdOf<Types>> {
-        self.shared().look(Window::last)
+    pub(super) fn last(&self) -> Option<LogId> {
+        self.shared().look(|log| log.last)
     }
 
     /// Appends an entry; returns once it lasts.
     ///
     /// # Errors
     /// The disk fails, or has failed.
-    pub(super) async fn append_durably(&self, entry: EntryOf<Types>) -> io::Result<()> {
+    pub(super) async fn append_durably(&self, entry: Entry) -> io::Result<()> {
         let (caller, told) = oneshot::channel();
         let waiter = Waiter::Durable(caller);
         self.shared().append(vec![entry], waiter).await?;
@@ -219,7 +204,7 @@ impl LogStore {
 
     /// The server whose log this is.
     pub(super) fn owner(&self) -> Option<ServerId> {
-        self.shared().look(|log| log.facts().owner)
+        self.shared().look(|log| log.facts.owner)
     }
 
     /// Keeps whose log this is; returns once that lasts.
@@ -230,32 +215,13 @@ impl LogStore {
         self.shared().set(Fact::Owner(owner)).await
     }
 
-    /// What the keeper of snapshots had kept here.
-    #[cfg(test)]
-    pub(super) fn snapshot_record(&self) -> Option<bytes::Bytes> {
-        self.shared().look(|log| log.facts().snapshot.clone())
-    }
-
-    /// Keeps `record` for the keeper of snapshots; returns once that lasts.
-    ///
-    /// # Errors
-    /// The disk fails, or has failed.
-    #[cfg(test)]
-    pub(super) async fn set_snapshot_record(&self, record: bytes::Bytes) -> io::Result<()> {
-        self.shared().set(Fact::Snapshot(record)).await
-    }
-
     fn shared(&self) -> &Shared {
         &self.handle.shared
     }
 
     /// The entries of `range`, as many as there are; where `octets_max` is reached, the first ones.
     /// What cannot be read while the disk is full is read once there is room.
-    async fn entries(
-        &self,
-        range: Range<u64>,
-        octets_max: usize,
-    ) -> io::Result<Vec<EntryOf<Types>>> {
+    async fn entries(&self, range: Range<u64>, octets_max: usize) -> io::Result<Vec<Entry>> {
         let mut condition = self.condition();
         loop {
             let error = match self.read(range.clone(), octets_max).await {
@@ -274,7 +240,7 @@ impl LogStore {
     }
 
     /// The same, once.
-    async fn read(&self, range: Range<u64>, octets_max: usize) -> io::Result<Vec<EntryOf<Types>>> {
+    async fn read(&self, range: Range<u64>, octets_max: usize) -> io::Result<Vec<Entry>> {
         let (recent, old) = self.shared().find(&range, octets_max)?;
         let Some((view, range)) = old else {
             return Ok(recent);
@@ -291,52 +257,33 @@ impl LogStore {
         &'a self,
         range: Range<u64>,
         holds: impl Fn(&Self) -> Result<(), E> + Send + 'a,
-    ) -> impl Stream<Item = Result<EntryOf<Types>, E>> + Send + 'a {
-        let portions = stream::unfold(
-            (self, Some(range), holds),
-            |(log, range, holds)| async move {
-                let mut range = range?;
-                let read = log.entries(range.clone(), READ_OCTETS_MAX).await;
-                let read = read
-                    .map_err(E::from)
-                    .and_then(|entries| holds(log).map(|()| entries));
-                let (items, left) = match read {
-                    Err(error) => (vec![Err(error)], None),
-                    Ok(entries) => {
-                        let left = entries.last().map(|last| {
-                            range.start = last.log_id.index + 1;
-                            range
-                        });
-                        (entries.into_iter().map(Ok).collect(), left)
-                    }
-                };
-                Some((stream::iter(items), (log, left, holds)))
-            },
-        );
-        Box::pin(portions.flatten())
+    ) -> impl Stream<Item = Result<Entry, E>> + Send + 'a {
+        let portions = stream::try_unfold((range, holds), move |(range, holds)| async move {
+            let entries = self.entries(range.clone(), READ_OCTETS_MAX).await?;
+            holds(self)?;
+            let left = entries.last().map(|last| last.log_id.index + 1..range.end);
+            Ok::<_, E>(left.map(|left| (stream::iter(entries).map(Ok), (left, holds))))
+        });
+        Box::pin(portions.try_flatten())
     }
 }
 
 impl RaftLogReader<Types> for LogStore {
-    async fn try_get_log_entries<R>(&mut self, range: R) -> io::Result<Vec<EntryOf<Types>>>
+    async fn try_get_log_entries<R>(&mut self, range: R) -> io::Result<Vec<Entry>>
     where
         R: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         self.entries(half_open(&range), usize::MAX).await
     }
 
-    async fn limited_get_log_entries(
-        &mut self,
-        start: u64,
-        end: u64,
-    ) -> io::Result<Vec<EntryOf<Types>>> {
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         self.entries(start..end, READ_OCTETS_MAX).await
     }
 
     async fn entries_stream<R>(
         &mut self,
         range: R,
-    ) -> impl Stream<Item = io::Result<EntryOf<Types>>> + OptionalSend
+    ) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
     where
         R: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
@@ -353,7 +300,7 @@ impl RaftLogReader<Types> for LogStore {
     {
         // Asked after each portion: the vote changes before anything of the old leader is cut off.
         self.portions(half_open(&range), move |log: &Self| {
-            match log.shared().look(|log| log.facts().vote) {
+            match log.shared().look(|log| log.facts.vote) {
                 Some(vote) if vote.committed && vote.leader_id == leader => Ok(()),
                 vote => {
                     let changed = LeaderChanged::new(leader, vote);
@@ -363,8 +310,8 @@ impl RaftLogReader<Types> for LogStore {
         })
     }
 
-    async fn read_vote(&mut self) -> io::Result<Option<VoteOf<Types>>> {
-        Ok(self.shared().look(|log| log.facts().vote))
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.shared().look(|log| log.facts.vote))
     }
 }
 
@@ -373,8 +320,8 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
         Ok(self.shared().look(|log| LogState {
-            last_purged_log_id: log.facts().purged,
-            last_log_id: log.last(),
+            last_purged_log_id: log.facts.purged,
+            last_log_id: log.last,
         }))
     }
 
@@ -382,24 +329,21 @@ impl RaftLogStorage<Types> for LogStore {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &VoteOf<Types>) -> io::Result<()> {
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         self.shared().set(Fact::Vote(*vote)).await
     }
 
-    async fn save_committed(&mut self, committed: Option<LogIdOf<Types>>) -> io::Result<()> {
-        match committed {
-            Some(committed) => self.shared().set_committed(Fact::Committed(committed)),
-            None => Ok(()),
-        }
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
+        committed.map_or(Ok(()), |id| self.shared().set_committed(id))
     }
 
-    async fn read_committed(&mut self) -> io::Result<Option<LogIdOf<Types>>> {
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
         Ok(self.shared().look(Window::committed))
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> io::Result<()>
     where
-        I: IntoIterator<Item = EntryOf<Types>> + OptionalSend,
+        I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let entries = entries.into_iter().collect();
@@ -407,14 +351,14 @@ impl RaftLogStorage<Types> for LogStore {
         self.shared().append(entries, waiter).await
     }
 
-    async fn truncate_after(&mut self, position: Option<LogIdOf<Types>>) -> io::Result<()> {
+    async fn truncate_after(&mut self, position: Option<LogId>) -> io::Result<()> {
         // Nothing waits for it: what is acknowledged later lasts after it.
         self.shared().change(Waiter::Nobody, |log| {
             Some(Change::Truncate(log.truncate(position)))
         })
     }
 
-    async fn purge(&mut self, position: LogIdOf<Types>) -> io::Result<()> {
+    async fn purge(&mut self, position: LogId) -> io::Result<()> {
         self.shared().change(Waiter::Nobody, |log| {
             let purged = log.purge(position);
             purged.then_some(Change::Fact(Fact::Purged(position)))

@@ -15,15 +15,14 @@
 //!
 //! Facts are kept by name: `{body, crc32c u32}`, the body made here as well.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 
 use bytes::Bytes;
-use openraft::alias::{EntryOf, LogIdOf, VoteOf};
 use openraft::impls::leader_id_adv::LeaderId;
 use openraft::{EntryPayload, Membership};
 
-use crate::raft::types::{Peer, Proposal, ServerId, Types};
+use crate::raft::types::{Entry, LogId, Peer, Proposal, ServerId, Vote};
 
 /// The one format of entries that there is.
 pub(super) const FORMAT: u16 = 1;
@@ -45,23 +44,14 @@ pub(super) enum RecordError {
         computed: u32,
     },
     /// It ends too early.
-    #[error("it ends after {octets} octets")]
-    Short {
-        /// Length of the whole value.
-        octets: usize,
-    },
+    #[error("it ends after {0} octets")]
+    Short(usize),
     /// It goes on where it should end.
-    #[error("{octets} octets follow its end")]
-    Long {
-        /// How many.
-        octets: usize,
-    },
+    #[error("{0} octets follow its end")]
+    Long(usize),
     /// A later build wrote it.
-    #[error("format is {found}, this build knows {FORMAT}")]
-    Format {
-        /// What it says.
-        found: u16,
-    },
+    #[error("format is {0}, this build knows {FORMAT}")]
+    Format(u16),
     /// A field has a value that was never written.
     #[error("{field} is {value}")]
     Field {
@@ -84,7 +74,7 @@ pub(super) enum RecordError {
 }
 
 /// How many octets an entry takes in memory and on disk, near enough for bounds.
-pub(super) fn weight(entry: &EntryOf<Types>) -> usize {
+pub(super) fn weight(entry: &Entry) -> usize {
     let body = match &entry.payload {
         EntryPayload::Blank => 0,
         EntryPayload::Normal(proposal) => proposal.0.len(),
@@ -97,11 +87,10 @@ pub(super) fn weight(entry: &EntryOf<Types>) -> usize {
 ///
 /// # Errors
 /// [`RecordError::TooLong`].
-pub(super) fn encode_entry(entry: &EntryOf<Types>) -> Result<Vec<u8>, RecordError> {
+pub(super) fn encode_entry(entry: &Entry) -> Result<Vec<u8>, RecordError> {
     let mut octets = Vec::with_capacity(weight(entry));
     octets.extend(FORMAT.to_be_bytes());
-    octets.extend(entry.log_id.leader_id.term.to_be_bytes());
-    octets.extend(entry.log_id.leader_id.node_id.0.to_be_bytes());
+    entry.log_id.leader_id.put(&mut octets);
     match &entry.payload {
         EntryPayload::Blank => octets.push(BLANK),
         EntryPayload::Normal(proposal) => {
@@ -120,99 +109,108 @@ pub(super) fn encode_entry(entry: &EntryOf<Types>) -> Result<Vec<u8>, RecordErro
 ///
 /// # Errors
 /// [`RecordError`]: these are not the octets of that entry.
-pub(super) fn decode_entry(index: u64, octets: &[u8]) -> Result<EntryOf<Types>, RecordError> {
+pub(super) fn decode_entry(index: u64, octets: &[u8]) -> Result<Entry, RecordError> {
     let mut body = Fields::new(unseal(&index.to_be_bytes(), octets)?);
-    match body.u16()? {
+    match body.field::<u16>()? {
         FORMAT => {}
-        found => return Err(RecordError::Format { found }),
+        found => return Err(RecordError::Format(found)),
     }
-    let leader_id = LeaderId {
-        term: body.u64()?,
-        node_id: ServerId(body.u128()?),
-    };
-    let payload = match body.u8()? {
+    let leader_id = body.field()?;
+    let payload = match body.field::<u8>()? {
         BLANK => EntryPayload::Blank,
-        COMMAND => EntryPayload::Normal(Proposal(Bytes::copy_from_slice(body.rest()))),
+        COMMAND => EntryPayload::Normal(Proposal(body.field()?)),
         SERVERS => EntryPayload::Membership(decode_servers(&mut body)?),
         kind => return Err(field("kind", &kind)),
     };
     body.end()?;
-    let log_id = LogIdOf::<Types>::new(leader_id, index);
-    Ok(EntryOf::<Types> { log_id, payload })
+    let log_id = LogId::new(leader_id, index);
+    Ok(Entry { log_id, payload })
 }
 
-/// A position in the log.
-pub(super) fn encode_position(position: &LogIdOf<Types>) -> Vec<u8> {
+/// Gives the octets of one value.
+pub(super) fn encode(value: &impl Field) -> Vec<u8> {
     let mut octets = Vec::with_capacity(32);
-    octets.extend(position.leader_id.term.to_be_bytes());
-    octets.extend(position.leader_id.node_id.0.to_be_bytes());
-    octets.extend(position.index.to_be_bytes());
+    value.put(&mut octets);
     octets
 }
 
-/// What [`encode_position`] wrote.
+/// Reads the value that [`encode`] wrote.
 ///
 /// # Errors
 /// [`RecordError`].
-pub(super) fn decode_position(octets: &[u8]) -> Result<LogIdOf<Types>, RecordError> {
+pub(super) fn decode<T: Field>(octets: &[u8]) -> Result<T, RecordError> {
     let mut body = Fields::new(octets);
-    let leader_id = LeaderId {
-        term: body.u64()?,
-        node_id: ServerId(body.u128()?),
+    let value = body.field()?;
+    body.end().map(|()| value)
+}
+
+/// A value with a fixed form in the log's file.
+pub(super) trait Field: Sized {
+    fn put(&self, octets: &mut Vec<u8>);
+
+    fn take(body: &mut Fields<'_>) -> Result<Self, RecordError>;
+}
+
+macro_rules! big_endian {
+    ($($type:ty),*) => {$(
+        impl Field for $type {
+            fn put(&self, octets: &mut Vec<u8>) {
+                octets.extend(self.to_be_bytes());
+            }
+
+            fn take(body: &mut Fields<'_>) -> Result<Self, RecordError> {
+                body.array().map(Self::from_be_bytes)
+            }
+        }
+    )*};
+}
+
+big_endian!(u8, u16, u32, u64, u128);
+
+/// Gives a struct the form of these fields, one after the other.
+macro_rules! in_order {
+    ($type:ty: $($field:tt),*) => {
+        impl Field for $type {
+            fn put(&self, octets: &mut Vec<u8>) {
+                $(Field::put(&self.$field, octets);)*
+            }
+
+            fn take(body: &mut Fields<'_>) -> Result<Self, RecordError> {
+                Ok(Self { $($field: body.field()?),* })
+            }
+        }
     };
-    let position = LogIdOf::<Types>::new(leader_id, body.u64()?);
-    body.end().map(|()| position)
 }
 
-/// A vote.
-pub(super) fn encode_vote(vote: &VoteOf<Types>) -> Vec<u8> {
-    let mut octets = Vec::with_capacity(25);
-    octets.extend(vote.leader_id.term.to_be_bytes());
-    octets.extend(vote.leader_id.node_id.0.to_be_bytes());
-    octets.push(u8::from(vote.committed));
-    octets
+in_order!(ServerId: 0);
+in_order!(LeaderId<u64, ServerId>: term, node_id);
+in_order!(LogId: leader_id, index);
+in_order!(Vote: leader_id, committed);
+
+/// The only flag is that of a vote.
+impl Field for bool {
+    fn put(&self, octets: &mut Vec<u8>) {
+        octets.push(u8::from(*self));
+    }
+
+    fn take(body: &mut Fields<'_>) -> Result<Self, RecordError> {
+        match body.field::<u8>()? {
+            0 => Ok(false),
+            1 => Ok(true),
+            other => Err(field("committed", &other)),
+        }
+    }
 }
 
-/// What [`encode_vote`] wrote.
-///
-/// # Errors
-/// [`RecordError`].
-pub(super) fn decode_vote(octets: &[u8]) -> Result<VoteOf<Types>, RecordError> {
-    let mut body = Fields::new(octets);
-    let leader_id = LeaderId {
-        term: body.u64()?,
-        node_id: ServerId(body.u128()?),
-    };
-    let committed = match body.u8()? {
-        0 => false,
-        1 => true,
-        other => return Err(field("committed", &other)),
-    };
-    body.end()?;
-    Ok(VoteOf::<Types> {
-        leader_id,
-        committed,
-    })
-}
+/// All octets up to the end of the value.
+impl Field for Bytes {
+    fn put(&self, octets: &mut Vec<u8>) {
+        octets.extend_from_slice(self);
+    }
 
-/// An id of 128 bits.
-///
-/// # Errors
-/// [`RecordError`].
-pub(super) fn decode_id(octets: &[u8]) -> Result<u128, RecordError> {
-    let mut body = Fields::new(octets);
-    let id = body.u128()?;
-    body.end().map(|()| id)
-}
-
-/// The number of a format.
-///
-/// # Errors
-/// [`RecordError`].
-pub(super) fn decode_format(octets: &[u8]) -> Result<u16, RecordError> {
-    let mut body = Fields::new(octets);
-    let format = body.u16()?;
-    body.end().map(|()| format)
+    fn take(body: &mut Fields<'_>) -> Result<Self, RecordError> {
+        Ok(Self::copy_from_slice(std::mem::take(&mut body.rest)))
+    }
 }
 
 /// `body` and its checksum, as it is kept under `key`.
@@ -227,9 +225,7 @@ pub(super) fn seal(key: &[u8], mut body: Vec<u8>) -> Vec<u8> {
 /// # Errors
 /// [`RecordError::Short`] and [`RecordError::Checksum`].
 pub(super) fn unseal<'a>(key: &[u8], octets: &'a [u8]) -> Result<&'a [u8], RecordError> {
-    let short = RecordError::Short {
-        octets: octets.len(),
-    };
+    let short = RecordError::Short(octets.len());
     let Some((body, found)) = octets.split_last_chunk::<CHECKSUM_OCTETS>() else {
         return Err(short);
     };
@@ -245,7 +241,7 @@ fn checksum(key: &[u8], body: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(key), body)
 }
 
-fn field(field: &'static str, value: &impl ToString) -> RecordError {
+pub(super) fn field(field: &'static str, value: &impl ToString) -> RecordError {
     let value = value.to_string();
     RecordError::Field { field, value }
 }
@@ -281,36 +277,31 @@ fn encode_length(
 }
 
 fn encode_address(address: SocketAddr, octets: &mut Vec<u8>) {
-    match address.ip() {
-        IpAddr::V4(ip) => {
+    match address {
+        SocketAddr::V4(address) => {
             octets.push(4);
-            octets.extend(ip.octets());
+            octets.extend(address.ip().octets());
         }
-        IpAddr::V6(ip) => {
+        SocketAddr::V6(address) => {
             octets.push(6);
-            octets.extend(ip.octets());
+            octets.extend(address.ip().octets());
+            address.flowinfo().put(octets);
+            address.scope_id().put(octets);
         }
     }
-    if let SocketAddr::V6(address) = address {
-        octets.extend(address.flowinfo().to_be_bytes());
-        octets.extend(address.scope_id().to_be_bytes());
-    }
-    octets.extend(address.port().to_be_bytes());
+    address.port().put(octets);
 }
 
 fn decode_servers(body: &mut Fields<'_>) -> Result<Membership<ServerId, Peer>, RecordError> {
     let mut sets = Vec::new();
-    for _ in 0..body.u16()? {
-        let mut set = BTreeSet::new();
-        for _ in 0..body.u16()? {
-            set.insert(ServerId(body.u128()?));
-        }
-        sets.push(set);
+    for _ in 0..body.field::<u16>()? {
+        let voters = (0..body.field::<u16>()?).map(|_| body.field());
+        sets.push(voters.collect::<Result<_, _>>()?);
     }
     let mut peers = BTreeMap::new();
-    for _ in 0..body.u16()? {
-        let id = ServerId(body.u128()?);
-        let length = usize::from(body.u16()?);
+    for _ in 0..body.field::<u16>()? {
+        let id = body.field()?;
+        let length = usize::from(body.field::<u16>()?);
         let name = std::str::from_utf8(body.take(length)?);
         let name = name.map_err(|error| field("the name of a server", &error))?;
         let name = name.to_owned();
@@ -321,22 +312,22 @@ fn decode_servers(body: &mut Fields<'_>) -> Result<Membership<ServerId, Peer>, R
 }
 
 fn decode_address(body: &mut Fields<'_>) -> Result<SocketAddr, RecordError> {
-    match body.u8()? {
+    match body.field::<u8>()? {
         4 => {
             let ip = Ipv4Addr::from(body.array::<4>()?);
-            Ok(SocketAddr::from((ip, body.u16()?)))
+            Ok(SocketAddr::from((ip, body.field::<u16>()?)))
         }
         6 => {
             let ip = Ipv6Addr::from(body.array::<16>()?);
-            let (flow, scope) = (body.u32()?, body.u32()?);
-            Ok(SocketAddrV6::new(ip, body.u16()?, flow, scope).into())
+            let (flow, scope) = (body.field::<u32>()?, body.field::<u32>()?);
+            Ok(SocketAddrV6::new(ip, body.field::<u16>()?, flow, scope).into())
         }
         family => Err(field("the family of an address", &family)),
     }
 }
 
 /// Reads one field after the other; nothing is taken on trust.
-struct Fields<'a> {
+pub(super) struct Fields<'a> {
     rest: &'a [u8],
     octets: usize,
 }
@@ -350,51 +341,27 @@ impl<'a> Fields<'a> {
     }
 
     fn take(&mut self, length: usize) -> Result<&'a [u8], RecordError> {
-        let short = RecordError::Short {
-            octets: self.octets,
-        };
+        let short = RecordError::Short(self.octets);
         let (field, rest) = self.rest.split_at_checked(length).ok_or(short)?;
         self.rest = rest;
         Ok(field)
     }
 
     fn array<const LENGTH: usize>(&mut self) -> Result<[u8; LENGTH], RecordError> {
-        let short = RecordError::Short {
-            octets: self.octets,
-        };
+        let short = RecordError::Short(self.octets);
         let (field, rest) = self.rest.split_first_chunk::<LENGTH>().ok_or(short)?;
         self.rest = rest;
         Ok(*field)
     }
 
-    fn u8(&mut self) -> Result<u8, RecordError> {
-        self.array().map(u8::from_be_bytes)
-    }
-
-    fn u16(&mut self) -> Result<u16, RecordError> {
-        self.array().map(u16::from_be_bytes)
-    }
-
-    fn u32(&mut self) -> Result<u32, RecordError> {
-        self.array().map(u32::from_be_bytes)
-    }
-
-    fn u64(&mut self) -> Result<u64, RecordError> {
-        self.array().map(u64::from_be_bytes)
-    }
-
-    fn u128(&mut self) -> Result<u128, RecordError> {
-        self.array().map(u128::from_be_bytes)
-    }
-
-    fn rest(&mut self) -> &'a [u8] {
-        std::mem::take(&mut self.rest)
+    fn field<T: Field>(&mut self) -> Result<T, RecordError> {
+        T::take(self)
     }
 
     fn end(&self) -> Result<(), RecordError> {
         match self.rest.len() {
             0 => Ok(()),
-            octets => Err(RecordError::Long { octets }),
+            octets => Err(RecordError::Long(octets)),
         }
     }
 }

@@ -2,51 +2,39 @@
 
 use std::io;
 use std::ops::Range;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 
-use openraft::alias::EntryOf;
-use redb::ReadTransaction;
+use redb::{ReadTransaction, TableDefinition};
 
-use crate::raft::types::Types;
+use crate::raft::types::Entry;
 
-use super::disk::{ENTRIES, io_error};
+use super::error::{guarded, named};
 use super::record::{decode_entry, weight};
+
+pub(super) const ENTRIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("entries");
 
 /// The file as it was at one instant.
 pub(super) struct View {
-    transaction: ReadTransaction,
-    path: PathBuf,
+    pub(super) transaction: ReadTransaction,
+    pub(super) path: PathBuf,
 }
 
 impl View {
-    pub(super) fn new(transaction: ReadTransaction, path: PathBuf) -> Self {
-        Self { transaction, path }
-    }
-
     /// The entries of `range`, from its start; at least one, and not more than `octets_max` unless
     /// the first is longer.
     ///
     /// # Errors
     /// The disk fails; an entry is damaged, or is not there.
-    pub(super) fn entries(
-        &self,
-        range: Range<u64>,
-        octets_max: usize,
-    ) -> io::Result<Vec<EntryOf<Types>>> {
-        let read = || self.read(range, octets_max);
-        let read = catch_unwind(AssertUnwindSafe(read));
-        let read = read.unwrap_or_else(|_| Err(io::Error::other("the database panicked")));
-        let path = self.path.display();
-        read.map_err(|error| io::Error::new(error.kind(), format!("log {path}: {error}")))
+    pub(super) fn entries(&self, range: Range<u64>, octets_max: usize) -> io::Result<Vec<Entry>> {
+        guarded(|| self.read(range, octets_max)).map_err(|error| named(&self.path, &error))
     }
 
-    fn read(&self, range: Range<u64>, octets_max: usize) -> io::Result<Vec<EntryOf<Types>>> {
-        let table = self.transaction.open_table(ENTRIES).map_err(io_error)?;
+    fn read(&self, range: Range<u64>, octets_max: usize) -> Result<Vec<Entry>, redb::Error> {
+        let table = self.transaction.open_table(ENTRIES)?;
         let mut entries = Vec::new();
         let (mut expected, mut octets) = (range.start, 0);
-        for row in table.range(range.clone()).map_err(io_error)? {
-            let (index, value) = row.map_err(io_error)?;
+        for row in table.range(range.clone())? {
+            let (index, value) = row?;
             let index = index.value();
             if index != expected {
                 return Err(not_readable(expected, "it is not there"));
@@ -67,9 +55,7 @@ impl View {
     }
 }
 
-fn not_readable(index: u64, reason: &str) -> io::Error {
-    io::Error::new(
-        io::ErrorKind::InvalidData,
-        format!("entry {index} is damaged: {reason}"),
-    )
+fn not_readable(index: u64, reason: &str) -> redb::Error {
+    let text = format!("entry {index} is damaged: {reason}");
+    io::Error::new(io::ErrorKind::InvalidData, text).into()
 }

@@ -7,11 +7,9 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use openraft::alias::{EntryOf, LogIdOf};
+use crate::raft::types::{Entry, LogId};
 
-use crate::raft::types::Types;
-
-use super::facts::{Fact, Facts};
+use super::facts::Facts;
 use super::record::weight;
 
 /// Why an entry cannot follow.
@@ -28,20 +26,22 @@ pub(super) struct RangePlace {
     /// Those that are on disk only; empty if there are none.
     pub(super) old: Range<u64>,
     /// Those that follow.
-    pub(super) recent: Vec<EntryOf<Types>>,
+    pub(super) recent: Vec<Entry>,
 }
 
 /// The log as it was accepted, lasting or not.
 #[derive(Debug)]
 pub(super) struct Window {
-    facts: Facts,
-    /// Index of the first entry; that of the next one if there is none.
-    first: u64,
+    /// The values that are kept beside the entries.
+    pub(super) facts: Facts,
+    /// Index of the first entry; that of the next one if there is none. Earlier ones leave the disk.
+    pub(super) first: u64,
     /// Index of the entry that will follow.
     next: u64,
-    last: Option<LogIdOf<Types>>,
+    /// The last entry; the last purged one if there is none after it.
+    pub(super) last: Option<LogId>,
     /// The end of the log; how much of it depends on its octets.
-    recent: VecDeque<EntryOf<Types>>,
+    recent: VecDeque<Entry>,
     recent_octets: usize,
     /// `None` where there is no disk, so that everything stays.
     recent_max: Option<usize>,
@@ -65,20 +65,10 @@ impl Window {
         }
     }
 
-    /// What is known beside the entries.
-    pub(super) fn facts(&self) -> &Facts {
-        &self.facts
-    }
-
-    /// The last entry; the last purged one if there is none after it.
-    pub(super) fn last(&self) -> Option<LogIdOf<Types>> {
-        self.last
-    }
-
     /// How far the log is known to be committed, as far as it is here: one that was cut short by a
     /// snapshot that never got whole is not longer than its entries. Those are committed only if the
     /// same leader wrote them: others may be about to be overwritten.
-    pub(super) fn committed(&self) -> Option<LogIdOf<Types>> {
+    pub(super) fn committed(&self) -> Option<LogId> {
         let (committed, last) = (self.facts.committed?, self.last?);
         if committed.index <= last.index && committed <= last {
             Some(committed)
@@ -89,16 +79,11 @@ impl Window {
         }
     }
 
-    /// Entries before this index are to go from the disk.
-    pub(super) fn first(&self) -> u64 {
-        self.first
-    }
-
     /// Adds an entry to the end. The first one of all may have any index.
     ///
     /// # Errors
     /// It does not follow the last one.
-    pub(super) fn append(&mut self, entry: EntryOf<Types>) -> Result<(), NotNext> {
+    pub(super) fn append(&mut self, entry: Entry) -> Result<(), NotNext> {
         let index = entry.log_id.index;
         if self.is_empty() && self.facts.purged.is_none() {
             (self.first, self.next, self.durable) = (index, index, index);
@@ -116,7 +101,7 @@ impl Window {
 
     /// Removes the entries after `position`; all of them if there is none. The index from which on
     /// they are gone.
-    pub(super) fn truncate(&mut self, position: Option<LogIdOf<Types>>) -> u64 {
+    pub(super) fn truncate(&mut self, position: Option<LogId>) -> u64 {
         let from = position.map_or(self.first, |position| position.index + 1);
         let from = from.clamp(self.first, self.next);
         if from == self.next {
@@ -134,15 +119,11 @@ impl Window {
     }
 
     /// Removes the entries up to `position`. Whether it had not come so far yet.
-    pub(super) fn purge(&mut self, position: LogIdOf<Types>) -> bool {
-        if self
-            .facts
-            .purged
-            .is_some_and(|purged| purged.index >= position.index)
-        {
+    pub(super) fn purge(&mut self, position: LogId) -> bool {
+        if self.facts.purged.map(|purged| purged.index) >= Some(position.index) {
             return false;
         }
-        self.facts.set(Fact::Purged(position));
+        self.facts.purged = Some(position);
         self.first = position.index + 1;
         while self.recent_first() < self.first
             && let Some(entry) = self.recent.pop_front()
@@ -155,11 +136,6 @@ impl Window {
         }
         self.durable = self.durable.max(self.first);
         true
-    }
-
-    /// Takes `fact` in place of what was there.
-    pub(super) fn set(&mut self, fact: Fact) {
-        self.facts.set(fact);
     }
 
     /// All entries before `index` last: those that are too many need not stay.

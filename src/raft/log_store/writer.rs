@@ -15,14 +15,14 @@ use std::ops::Range;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use openraft::alias::EntryOf;
 use openraft::storage::IOFlushed;
 use tokio::sync::{Notify, oneshot, watch};
 
 use crate::clock;
-use crate::raft::types::Types;
+use crate::raft::lock;
+use crate::raft::types::{Entry, LogId, Types};
 
-use super::condition::{Condition, is_full};
+use super::condition::{Condition, is_full, room};
 use super::disk::{Change, Disk};
 use super::facts::Fact;
 use super::record::weight;
@@ -77,6 +77,8 @@ pub(super) struct Shared {
     condition: watch::Sender<Condition>,
 }
 
+type Guard<'a> = MutexGuard<'a, State>;
+
 struct State {
     window: Window,
     queue: Queue,
@@ -101,12 +103,6 @@ struct Queue {
     octets: usize,
     /// The lowest index that the changes touch.
     lowest: Option<u64>,
-}
-
-/// What one transaction writes.
-struct Batch {
-    queue: Queue,
-    keep_from: u64,
 }
 
 impl Shared {
@@ -136,14 +132,9 @@ impl Shared {
         self.condition.subscribe()
     }
 
-    /// Whether there is a disk, so that a writer is to be waited for.
-    pub(super) fn is_on_disk(&self) -> bool {
-        self.disk.is_some()
-    }
-
     /// Looks at the log as it was accepted.
     pub(super) fn look<T>(&self, look: impl FnOnce(&Window) -> T) -> T {
-        look(&self.lock().window)
+        look(&lock(&self.state).window)
     }
 
     /// The recent entries of `range`, and the file as it is at this instant for those before them.
@@ -154,8 +145,8 @@ impl Shared {
         &self,
         range: &Range<u64>,
         octets_max: usize,
-    ) -> io::Result<(Vec<EntryOf<Types>>, Option<Older>)> {
-        let state = self.lock();
+    ) -> io::Result<(Vec<Entry>, Option<Older>)> {
+        let state = lock(&self.state);
         let found = state.window.find(range, octets_max);
         // Under the lock: whatever is accepted after this is not in the view.
         let view = match &self.disk {
@@ -169,11 +160,7 @@ impl Shared {
     ///
     /// # Errors
     /// They do not follow, or the log has ended. Nothing changed.
-    pub(super) async fn append(
-        &self,
-        entries: Vec<EntryOf<Types>>,
-        waiter: Waiter,
-    ) -> io::Result<()> {
+    pub(super) async fn append(&self, entries: Vec<Entry>, waiter: Waiter) -> io::Result<()> {
         let octets = entries.iter().map(weight).sum::<usize>();
         let mut state = self.with_room(octets).await?;
         let indexes = entries.iter().map(|entry| entry.log_id.index);
@@ -203,7 +190,7 @@ impl Shared {
         waiter: Waiter,
         change: impl FnOnce(&mut Window) -> Option<Change>,
     ) -> io::Result<()> {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.usable()?;
         match change(&mut state.window) {
             Some(change) => {
@@ -224,23 +211,23 @@ impl Shared {
     pub(super) async fn set(&self, fact: Fact) -> io::Result<()> {
         let (caller, told) = oneshot::channel();
         self.change(Waiter::Durable(caller), |window| {
-            window.set(fact.clone());
+            window.facts.set(fact.clone());
             Some(Change::Fact(fact))
         })?;
         told.await.unwrap_or_else(|_| Err(ended("it has ended")))
     }
 
-    /// Accepts a fact that is written with a transaction some time later.
+    /// Accepts the committed position; a later transaction writes it.
     ///
     /// # Errors
     /// The log has ended. Nothing changed.
-    pub(super) fn set_committed(&self, fact: Fact) -> io::Result<()> {
-        if let (Some(disk), Fact::Committed(position)) = (&self.disk, &fact) {
-            disk.decide(position);
+    pub(super) fn set_committed(&self, position: LogId) -> io::Result<()> {
+        if let Some(disk) = &self.disk {
+            disk.committed.write(&position);
         }
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.usable()?;
-        state.window.set(fact);
+        state.window.facts.set(Fact::Committed(position));
         if self.disk.is_some() && state.committed_since.is_none() {
             state.committed_since = Some(clock::monotonic());
             self.work.notify_one();
@@ -250,13 +237,13 @@ impl Shared {
 
     /// Nobody uses the log any more: what waits is written, then the file is closed.
     pub(super) fn abandon(&self) {
-        self.lock().abandoned = true;
+        lock(&self.state).abandoned = true;
         self.work.notify_one();
     }
 
     /// The agent stops: soon nothing is accepted any more.
     pub(super) fn stop(&self) {
-        self.lock().stop_by = Some(clock::monotonic() + STOP_DELAY);
+        lock(&self.state).stop_by = Some(clock::monotonic() + STOP_DELAY);
         self.work.notify_one();
     }
 
@@ -264,10 +251,8 @@ impl Shared {
     pub(super) fn write(&self) {
         let Some(disk) = &self.disk else { return };
         let mut condition = Condition::Closed;
-        while let Some(batch) = self.next() {
-            let written = self.write_batch(disk, &batch);
-            let queue = batch.queue;
-            match written {
+        while let Some((queue, keep_from)) = self.next() {
+            match self.write_batch(disk, &queue, keep_from) {
                 Ok(more) => {
                     self.written(more);
                     queue.tell(&Ok(()));
@@ -276,23 +261,22 @@ impl Shared {
                     tracing::error!("the log takes no more: {error}");
                     condition = Condition::Failed(error.to_string().into());
                     // The file is closed first: who hears of this may open it at once.
-                    self.end(&error.to_string(), || disk.close());
+                    self.end(&error.to_string(), disk);
                     queue.tell(&Err(error));
                     break;
                 }
             }
         }
-        self.end("the agent stops", || disk.close());
+        self.end("the agent stops", disk);
         self.condition.send_replace(condition);
     }
 
     /// Writes what has gathered, once there is room for it. Whether more entries are to be removed.
-    fn write_batch(&self, disk: &Disk, batch: &Batch) -> io::Result<bool> {
-        let queue = &batch.queue;
+    fn write_batch(&self, disk: &Disk, queue: &Queue, keep_from: u64) -> io::Result<bool> {
         let remove_max = REMOVE_MIN.max(queue.entries * 2);
         let mut waited = false;
         loop {
-            let error = match disk.write(&queue.changes, batch.keep_from, remove_max) {
+            let error = match disk.write(&queue.changes, keep_from, remove_max) {
                 Ok(more) => {
                     if waited {
                         tracing::info!("there is room again: the log goes on");
@@ -326,7 +310,7 @@ impl Shared {
                 return Err(full);
             }
             // Where the system does not tell, only a try does.
-            if disk.room().is_ok_and(|room| room < octets) {
+            if room(&disk.path).is_ok_and(|room| room < octets) {
                 continue;
             }
             match disk.reopen() {
@@ -339,28 +323,28 @@ impl Shared {
     /// Waits for so long, or until the log is to end. Whether it is.
     fn ends_within(&self, time: Duration) -> bool {
         let until = clock::monotonic() + time;
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         loop {
             let now = clock::monotonic();
             if state.ends(now) || now >= until {
                 return state.ends(now);
             }
             let next = state.stop_by.map_or(until, |at| at.min(until));
-            let waited = self.work.wait_timeout(state, next - now);
-            state = waited.unwrap_or_else(PoisonError::into_inner).0;
+            state = self.wait(state, Some(next - now));
         }
     }
 
-    /// Waits for something to write. `None` once the log is to end and nothing is left.
-    fn next(&self) -> Option<Batch> {
-        let mut state = self.lock();
+    /// Waits for changes to write, and gives them with the first index to keep. `None` once the log is
+    /// to end and nothing is left.
+    fn next(&self) -> Option<(Queue, u64)> {
+        let mut state = lock(&self.state);
         loop {
             let now = clock::monotonic();
             let ends = state.ends(now);
             let committed_at = state.committed_since.map(|since| since + COMMITTED_DELAY);
             let due = committed_at.is_some_and(|at| ends || at <= now);
             if !state.queue.changes.is_empty() || due || (state.removing && !ends) {
-                let batch = state.take(due);
+                let batch = (state.take(due), state.window.first);
                 drop(state);
                 self.room.notify_waiters();
                 return Some(batch);
@@ -369,46 +353,45 @@ impl Shared {
                 return None;
             }
             let next = [committed_at, state.stop_by].into_iter().flatten().min();
-            state = match next {
-                None => self
-                    .work
-                    .wait(state)
-                    .unwrap_or_else(PoisonError::into_inner),
-                Some(at) => {
-                    let waited = self
-                        .work
-                        .wait_timeout(state, at.saturating_duration_since(now));
-                    waited.unwrap_or_else(PoisonError::into_inner).0
-                }
-            };
+            state = self.wait(state, next.map(|at| at.saturating_duration_since(now)));
         }
     }
 
+    /// Releases the state until there is work, or `limit` has passed.
+    fn wait<'a>(&self, state: Guard<'a>, limit: Option<Duration>) -> Guard<'a> {
+        let Some(limit) = limit else {
+            let waited = self.work.wait(state);
+            return waited.unwrap_or_else(PoisonError::into_inner);
+        };
+        let waited = self.work.wait_timeout(state, limit);
+        waited.unwrap_or_else(PoisonError::into_inner).0
+    }
+
     fn written(&self, more: bool) {
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         state.removing |= more;
         let durable = state.queue.lowest.unwrap_or(u64::MAX);
         state.window.set_durable(durable);
     }
 
     /// Accepts nothing any more, and tells all that wait.
-    fn end(&self, reason: &str, close: impl FnOnce()) {
+    fn end(&self, reason: &str, disk: &Disk) {
         let queue = {
-            let mut state = self.lock();
+            let mut state = lock(&self.state);
             state.end.get_or_insert_with(|| reason.into());
             std::mem::take(&mut state.queue)
         };
-        close();
+        disk.close();
         queue.tell(&Err(ended(reason)));
         self.room.notify_waiters();
     }
 
     /// Waits until `octets` more may wait.
-    async fn with_room(&self, octets: usize) -> io::Result<MutexGuard<'_, State>> {
+    async fn with_room(&self, octets: usize) -> io::Result<Guard<'_>> {
         loop {
             let room = self.room.notified();
             {
-                let state = self.lock();
+                let state = lock(&self.state);
                 state.usable()?;
                 if state.queue.has_room(octets) {
                     return Ok(state);
@@ -418,7 +401,7 @@ impl Shared {
         }
     }
 
-    fn push(&self, mut state: MutexGuard<'_, State>, change: Change, waiter: Waiter) {
+    fn push(&self, mut state: Guard<'_>, change: Change, waiter: Waiter) {
         if self.disk.is_none() {
             state.queue = Queue::default();
             drop(state);
@@ -429,11 +412,6 @@ impl Shared {
         state.queue.waiters.push(waiter);
         drop(state);
         self.work.notify_one();
-    }
-
-    /// A panic elsewhere does not make the log wrong: no change of it is left half made.
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -450,19 +428,16 @@ impl State {
     }
 
     /// What waits; with the position that is committed only if that is `due`.
-    fn take(&mut self, due: bool) -> Batch {
+    fn take(&mut self, due: bool) -> Queue {
         self.removing = false;
         let mut queue = std::mem::take(&mut self.queue);
         if due
             && self.committed_since.take().is_some()
-            && let Some(committed) = self.window.facts().committed
+            && let Some(committed) = self.window.facts.committed
         {
             queue.changes.push(Change::Fact(Fact::Committed(committed)));
         }
-        Batch {
-            queue,
-            keep_from: self.window.first(),
-        }
+        queue
     }
 }
 

@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::marker::PhantomData;
 
-use openraft::alias::{EntryOf, LogIdOf, VoteOf};
-use openraft::raft::AppendEntriesRequest;
 use openraft::{EntryPayload, Membership};
 use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
-use crate::raft::types::{Peer, Proposal, SERVERS_MAX, ServerId, Types};
+use crate::raft::types::{
+    AppendRequest, Entry, LogId, Peer, Proposal, SERVERS_MAX, ServerId, Vote,
+};
 
 /// Commands in one message.
 pub(super) const COMMANDS_MAX: usize = 512;
@@ -32,12 +32,10 @@ pub(super) fn commands<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Proposa
 ///
 /// # Errors
 /// There are too many, or an entry names voters of whom it does not say where they are.
-pub(super) fn append<'de, D: Deserializer<'de>>(
-    from: D,
-) -> Result<AppendEntriesRequest<Types>, D::Error> {
+pub(super) fn append<'de, D: Deserializer<'de>>(from: D) -> Result<AppendRequest, D::Error> {
     let append = Append::deserialize(from)?;
-    let entries = append.entries.0.into_iter().map(Entry::validate);
-    Ok(AppendEntriesRequest {
+    let entries = append.entries.0.into_iter().map(WireEntry::validate);
+    Ok(AppendRequest {
         vote: append.vote,
         prev_log_id: append.prev_log_id,
         entries: entries.collect::<Result<_, _>>().map_err(Error::custom)?,
@@ -45,18 +43,18 @@ pub(super) fn append<'de, D: Deserializer<'de>>(
     })
 }
 
-/// The fields of [`AppendEntriesRequest`].
+/// The fields of [`AppendRequest`].
 #[derive(Deserialize)]
 struct Append {
-    vote: VoteOf<Types>,
-    prev_log_id: Option<LogIdOf<Types>>,
-    entries: Few<Entry, ENTRIES_MAX>,
-    leader_commit: Option<LogIdOf<Types>>,
+    vote: Vote,
+    prev_log_id: Option<LogId>,
+    entries: Few<WireEntry, ENTRIES_MAX>,
+    leader_commit: Option<LogId>,
 }
 
 #[derive(Deserialize)]
-struct Entry {
-    log_id: LogIdOf<Types>,
+struct WireEntry {
+    log_id: LogId,
     payload: Payload,
 }
 
@@ -75,8 +73,8 @@ struct Servers {
     peers: Few<(ServerId, Peer), SERVERS_MAX>,
 }
 
-impl Entry {
-    fn validate(self) -> Result<EntryOf<Types>, String> {
+impl WireEntry {
+    fn validate(self) -> Result<Entry, String> {
         let payload = match self.payload {
             Payload::Blank => EntryPayload::Blank,
             Payload::Normal(command) => EntryPayload::Normal(command),
@@ -89,7 +87,7 @@ impl Entry {
             }
         };
         let log_id = self.log_id;
-        Ok(EntryOf::<Types> { log_id, payload })
+        Ok(Entry { log_id, payload })
     }
 }
 

@@ -7,17 +7,18 @@
 //! **Invariant**: what gets through makes no term and no index overflow, here or anywhere later.
 //! **Invariant**: no command gets through of which no release could make anything.
 
+use std::collections::BTreeSet;
 use std::io;
 
-use openraft::alias::{LogIdOf, SnapshotMetaOf, VoteOf};
-use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use openraft::{EntryPayload, Membership};
 
-use super::message::{Purpose, Request, invalid};
-use super::send::PART_OCTETS;
+use super::message::{PART_OCTETS, Purpose, Request, invalid};
 use super::split;
-use crate::raft::peer::{Answers, Newest};
-use crate::raft::types::{Peer, Proposal, SERVERS_MAX, ServerId, Types};
+use crate::raft::peer::Answers;
+use crate::raft::types::{
+    AppendRequest, LogId, Newest, Peer, Proposal, SERVERS_MAX, ServerId, SnapshotMeta,
+    TransferRequest, Vote, VoteRequest,
+};
 use crate::store::stored::{self, StoredError};
 
 /// Terms that another server may be ahead. A term is an election, so nobody gets there.
@@ -87,11 +88,10 @@ struct Sender {
 }
 
 impl Sender {
-    fn append(&self, request: &AppendEntriesRequest<Types>) -> io::Result<()> {
+    fn append(&self, request: &AppendRequest) -> io::Result<()> {
         self.leads(&request.vote)?;
-        if !split::is_in_order(request) {
-            return Err(invalid("entries that do not follow each other"));
-        }
+        let text = "entries that do not follow each other";
+        refuse_if(!split::is_in_order(request), text)?;
         let previous = request.prev_log_id.iter();
         let ids = previous.chain(request.entries.iter().map(|entry| &entry.log_id));
         self.log(&request.vote, ids, request.leader_commit.as_ref())?;
@@ -111,17 +111,14 @@ impl Sender {
     /// Leaders do not go back, so neither does a log, and nothing in it is later than who sends it.
     fn log<'a>(
         &self,
-        vote: &VoteOf<Types>,
-        ids: impl Iterator<Item = &'a LogIdOf<Types>>,
-        commit: Option<&LogIdOf<Types>>,
+        vote: &Vote,
+        ids: impl Iterator<Item = &'a LogId>,
+        commit: Option<&LogId>,
     ) -> io::Result<()> {
-        let mut last: Option<&LogIdOf<Types>> = None;
+        let mut last: Option<&LogId> = None;
         for id in ids {
-            if last.is_some_and(|last| id.leader_id < last.leader_id) {
-                return Err(invalid(
-                    "an entry of an earlier leader than the one before it",
-                ));
-            }
+            let text = "an entry of an earlier leader than the one before it";
+            refuse_if(last.is_some_and(|last| id.leader_id < last.leader_id), text)?;
             last = Some(id);
         }
         if let (Some(last), Some(commit)) = (last, commit) {
@@ -130,40 +127,31 @@ impl Sender {
             } else {
                 commit.leader_id <= last.leader_id
             };
-            if !ordered {
-                return Err(invalid("what is committed is in no log with these entries"));
-            }
+            let text = "what is committed is in no log with these entries";
+            refuse_if(!ordered, text)?;
         }
         for id in last.into_iter().chain(commit) {
-            if id.leader_id > vote.leader_id {
-                return Err(invalid(
-                    "an entry of a later leader than the one that sends it",
-                ));
-            }
+            let text = "an entry of a later leader than the one that sends it";
+            refuse_if(id.leader_id > vote.leader_id, text)?;
             self.position(id)?;
         }
         Ok(())
     }
 
-    fn vote(&self, request: &VoteRequest<Types>) -> io::Result<()> {
+    fn vote(&self, request: &VoteRequest) -> io::Result<()> {
         self.speaks_for_itself(&request.vote)?;
-        if request.vote.committed {
-            return Err(invalid("a candidate that says it leads"));
-        }
+        refuse_if(request.vote.committed, "a candidate that says it leads")?;
         let term = request.vote.leader_id.term;
         within("term", term, self.newest.term, CANDIDATE_TERMS_AHEAD_MAX)?;
-        request
-            .last_log_id
-            .iter()
-            .try_for_each(|id| self.position(id))
+        request.last_log_id.map_or(Ok(()), |id| self.position(&id))
     }
 
-    fn transfer(&self, request: &TransferLeaderRequest<Types>) -> io::Result<()> {
+    fn transfer(&self, request: &TransferRequest) -> io::Result<()> {
         self.leads(request.from_leader())?;
         request.last_log_id().map_or(Ok(()), |id| self.position(id))
     }
 
-    fn snapshot(&self, vote: &VoteOf<Types>, meta: &SnapshotMetaOf<Types>) -> io::Result<()> {
+    fn snapshot(&self, vote: &Vote, meta: &SnapshotMeta) -> io::Result<()> {
         self.leads(vote)?;
         self.log(
             vote,
@@ -173,13 +161,12 @@ impl Sender {
         validate_servers(meta.last_membership.membership())
     }
 
-    fn leads(&self, vote: &VoteOf<Types>) -> io::Result<()> {
+    fn leads(&self, vote: &Vote) -> io::Result<()> {
         self.speaks_for_itself(vote)?;
-        let leads = vote.committed.then_some(());
-        leads.ok_or_else(|| invalid("a candidate that acts as if it led"))
+        refuse_if(!vote.committed, "a candidate that acts as if it led")
     }
 
-    fn speaks_for_itself(&self, vote: &VoteOf<Types>) -> io::Result<()> {
+    fn speaks_for_itself(&self, vote: &Vote) -> io::Result<()> {
         let (id, leader) = (self.id, vote.leader_id.node_id);
         if leader != id {
             return Err(invalid(&format!("server {id} speaks for server {leader}")));
@@ -187,7 +174,7 @@ impl Sender {
         self.term(vote.leader_id.term)
     }
 
-    fn position(&self, id: &LogIdOf<Types>) -> io::Result<()> {
+    fn position(&self, id: &LogId) -> io::Result<()> {
         self.term(id.leader_id.term)?;
         within("index", id.index, self.newest.index, INDEXES_AHEAD_MAX)
     }
@@ -212,19 +199,15 @@ pub(super) fn within(what: &str, number: u64, newest: u64, ahead: u64) -> io::Re
 }
 
 fn validate_servers(servers: &Membership<ServerId, Peer>) -> io::Result<()> {
-    if servers.nodes().count() > SERVERS_MAX {
-        return Err(invalid("more servers than a cluster may have"));
-    }
+    let text = "more servers than a cluster may have";
+    refuse_if(servers.nodes().count() > SERVERS_MAX, text)?;
     let sets = servers.get_joint_config();
-    let known = |id| servers.get_node(id).is_some();
-    if sets.is_empty()
-        || sets
-            .iter()
-            .any(|set| set.is_empty() || !set.iter().all(known))
-    {
-        return Err(invalid(
-            "servers of which nobody votes, or that are not known",
-        ));
-    }
-    Ok(())
+    let is_valid =
+        |set: &BTreeSet<_>| !set.is_empty() && set.iter().all(|id| servers.get_node(id).is_some());
+    let text = "servers of which nobody votes, or that are not known";
+    refuse_if(sets.is_empty() || !sets.iter().all(is_valid), text)
+}
+
+fn refuse_if(is_wrong: bool, text: &str) -> io::Result<()> {
+    if is_wrong { Err(invalid(text)) } else { Ok(()) }
 }

@@ -6,25 +6,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt, stream};
-use openraft::alias::{LogIdOf, SnapshotOf, VoteOf};
+use openraft::alias::SnapshotOf;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::entry::RaftEntry;
-use openraft::errors::{
-    NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable,
-};
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Timeout};
 use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetworkV2};
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError,
-    StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
-};
+use openraft::raft::{StreamAppendError, StreamAppendResult};
 use tokio::time::timeout;
 
-use super::link::{Answer, Link, LinkError};
+use super::failure::{Failure, broken, unexpected, unreachable};
+use super::link::{Answer, Link};
 use super::message::{Request, Response};
 use super::target::Target;
 use super::{send, split};
 use crate::raft::snapshots::Image;
-use crate::raft::types::Types;
+use crate::raft::types::{
+    AppendRequest, AppendResponse, LogId, SnapshotResponse, TransferRequest, TransferResponse,
+    Types, Vote, VoteRequest, VoteResponse,
+};
 
 /// Requests of one stream without an answer.
 const STREAM_IN_FLIGHT_MAX: usize = 64;
@@ -37,7 +36,6 @@ const PAUSES_MILLISECONDS: [u64; 3] = [50, 100, 200];
 /// The pause after those.
 const PAUSE_MAX: Duration = Duration::from_millis(300);
 
-type Failure = RPCError<Types>;
 type AppendOutcome = Result<StreamAppendResult<Types>, Failure>;
 
 /// One server, as the library sees it.
@@ -51,6 +49,20 @@ pub(in crate::raft) struct Client {
 }
 
 impl Client {
+    /// Asks for a vote; with `before`, for a pre-vote.
+    async fn ask_vote(
+        &self,
+        request: VoteRequest,
+        before: bool,
+        option: &RPCOption,
+    ) -> Result<VoteResponse, Failure> {
+        let request = Request::Vote { request, before };
+        match self.ask(RPCTypes::Vote, request, option).await? {
+            Response::Vote(response) => Ok(response),
+            other => Err(unexpected(&other)),
+        }
+    }
+
     /// Asks for something short, within the time for it.
     async fn ask(
         &self,
@@ -66,7 +78,7 @@ impl Client {
         let late = |_| {
             RPCError::Timeout(Timeout {
                 action,
-                id: self.signs.own_id(),
+                id: self.signs.dialler.id,
                 target: self.signs.id,
                 timeout: limit,
             })
@@ -80,18 +92,18 @@ impl RaftNetworkV2<Types> for Client {
 
     async fn append_entries(
         &mut self,
-        request: AppendEntriesRequest<Types>,
+        request: AppendRequest,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, Failure> {
+    ) -> Result<AppendResponse, Failure> {
         let link = self.append.link().await.map_err(unreachable)?;
-        let mut last = AppendEntriesResponse::Success;
+        let mut last = AppendResponse::Success;
         for part in split::split(request) {
             let called = timeout(ANSWER_TIMEOUT, link.call(&Request::Append(part))).await;
             last = match called.map_err(|_| slow())?.map_err(broken)? {
                 Response::Append(response) => response,
                 other => return Err(unexpected(&other)),
             };
-            if last != AppendEntriesResponse::Success {
+            if last != AppendResponse::Success {
                 break;
             }
         }
@@ -104,7 +116,7 @@ impl RaftNetworkV2<Types> for Client {
         _: RPCOption,
     ) -> BoxFuture<'s, Result<BoxStream<'s, AppendOutcome>, Failure>>
     where
-        S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
+        S: Stream<Item = AppendRequest> + Send + Unpin + 'static,
     {
         Box::pin(async move {
             let pipe = Pipe {
@@ -123,38 +135,31 @@ impl RaftNetworkV2<Types> for Client {
 
     async fn vote(
         &mut self,
-        request: VoteRequest<Types>,
+        request: VoteRequest,
         option: RPCOption,
-    ) -> Result<VoteResponse<Types>, Failure> {
-        let before = false;
-        let request = Request::Vote { request, before };
-        match self.ask(RPCTypes::Vote, request, &option).await? {
-            Response::Vote(response) => Ok(response),
-            other => Err(unexpected(&other)),
-        }
+    ) -> Result<VoteResponse, Failure> {
+        self.ask_vote(request, false, &option).await
     }
 
     async fn pre_vote(
         &mut self,
-        request: VoteRequest<Types>,
+        request: VoteRequest,
         option: RPCOption,
-    ) -> Result<VoteResponse<Types>, Failure> {
-        let before = true;
-        let request = Request::Vote { request, before };
-        match self.ask(RPCTypes::Vote, request, &option).await? {
-            Response::Vote(response) => Ok(response),
-            other => Err(unexpected(&other)),
-        }
+    ) -> Result<VoteResponse, Failure> {
+        self.ask_vote(request, true, &option).await
     }
 
     async fn full_snapshot(
         &mut self,
-        vote: VoteOf<Types>,
+        vote: Vote,
         snapshot: SnapshotOf<Types, Image>,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
-    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let sent = send::send(&self.snapshot, vote, snapshot);
+    ) -> Result<SnapshotResponse, StreamingError<Types>> {
+        let sent = async {
+            let link = self.snapshot.link().await.map_err(unreachable)?;
+            send::send_over(&link, vote, snapshot).await
+        };
         let result = tokio::select! {
             biased;
             closed = cancel => Err(StreamingError::Closed(closed)),
@@ -169,9 +174,9 @@ impl RaftNetworkV2<Types> for Client {
 
     async fn transfer_leader(
         &mut self,
-        request: TransferLeaderRequest<Types>,
+        request: TransferRequest,
         option: RPCOption,
-    ) -> Result<TransferLeaderResponse<Types>, Failure> {
+    ) -> Result<TransferResponse, Failure> {
         let request = Request::Transfer(request);
         match self.ask(RPCTypes::TransferLeader, request, &option).await? {
             Response::Transfer(response) => Ok(response),
@@ -193,23 +198,20 @@ struct Pipe<S> {
     /// after a server could not be reached.
     link: Option<Arc<Link>>,
     /// Parts of a long request that are still to be sent.
-    parts: VecDeque<AppendEntriesRequest<Types>>,
+    parts: VecDeque<AppendRequest>,
     in_flight: VecDeque<SentAppend>,
     octets: usize,
     over: bool,
 }
 
 struct SentAppend {
-    previous: Option<LogIdOf<Types>>,
-    last: Option<LogIdOf<Types>>,
+    previous: Option<LogId>,
+    last: Option<LogId>,
     octets: usize,
     answer: Answer,
 }
 
-impl<S> Pipe<S>
-where
-    S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin,
-{
+impl<S: Stream<Item = AppendRequest> + Send + Unpin> Pipe<S> {
     async fn next(mut self) -> Option<(AppendOutcome, Self)> {
         if self.over {
             return None;
@@ -236,7 +238,7 @@ where
                 answer = first(&mut self.in_flight), if !self.in_flight.is_empty() => {
                     return Some(self.conclude(answer));
                 }
-                request = following(input), if takes => match request {
+                request = async { input?.next().await }, if takes => match request {
                     Some(request) => self.parts.extend(split::split(request)),
                     None => self.input = None,
                 },
@@ -249,7 +251,7 @@ where
         self.in_flight.len() < STREAM_IN_FLIGHT_MAX && self.octets < STREAM_OCTETS_MAX
     }
 
-    async fn send(&mut self, request: AppendEntriesRequest<Types>) -> Result<(), Failure> {
+    async fn send(&mut self, request: AppendRequest) -> Result<(), Failure> {
         let link = if let Some(link) = &self.link {
             link
         } else {
@@ -274,26 +276,26 @@ where
     fn conclude(&mut self, answer: Result<Response, Failure>) -> AppendOutcome {
         self.over = true;
         let Some(sent) = self.in_flight.pop_front() else {
-            return Err(network("an answer without a request"));
+            return Err(broken("an answer without a request"));
         };
         self.octets -= sent.octets;
         match answer? {
-            Response::Append(AppendEntriesResponse::Success) => {
+            Response::Append(AppendResponse::Success) => {
                 self.over = false;
                 Ok(Ok(sent.last))
             }
-            Response::Append(AppendEntriesResponse::PartialSuccess(until)) => {
+            Response::Append(AppendResponse::PartialSuccess(until)) => {
                 self.over = until != sent.last;
                 if until > sent.last {
-                    return Err(network("more entries were taken than were sent"));
+                    return Err(broken("more entries were taken than were sent"));
                 }
                 Ok(Ok(until))
             }
-            Response::Append(AppendEntriesResponse::Conflict) => match sent.previous {
+            Response::Append(AppendResponse::Conflict) => match sent.previous {
                 Some(previous) => Ok(Err(StreamAppendError::Conflict(previous))),
-                None => Err(network("a conflict where nothing comes before")),
+                None => Err(broken("a conflict where nothing comes before")),
             },
-            Response::Append(AppendEntriesResponse::HigherVote(vote)) => {
+            Response::Append(AppendResponse::HigherVote(vote)) => {
                 Ok(Err(StreamAppendError::HigherVote(vote)))
             }
             other => Err(unexpected(&other)),
@@ -311,34 +313,6 @@ async fn first(in_flight: &mut VecDeque<SentAppend>) -> Result<Response, Failure
     }
 }
 
-async fn following<S>(input: Option<&mut S>) -> Option<S::Item>
-where
-    S: Stream + Unpin,
-{
-    input?.next().await
-}
-
-pub(super) fn unreachable(error: impl std::fmt::Display) -> Failure {
-    RPCError::Unreachable(Unreachable::from_string(error.to_string()))
-}
-
-/// The library tries again at once; if there is no connection then, it waits.
-#[expect(clippy::needless_pass_by_value, reason = "it is mapped over errors")]
-pub(super) fn broken(error: LinkError) -> Failure {
-    network(&error.to_string())
-}
-
-pub(super) fn network(text: &str) -> Failure {
-    RPCError::Network(NetworkError::from_string(text))
-}
-
 fn slow() -> Failure {
-    network("the server is there, but does not answer")
-}
-
-pub(super) fn unexpected(response: &Response) -> Failure {
-    match response {
-        Response::Failed(text) => unreachable(text),
-        _ => network("the answer is one to another question"),
-    }
+    broken("the server is there, but does not answer")
 }

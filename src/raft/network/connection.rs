@@ -11,20 +11,18 @@ use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use openraft::raft::AppendEntriesResponse;
-use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::check::{check, validate_commands};
 use super::counts::Counts;
-use super::link::{LinkReader, LinkWriter};
-use super::message::{self, Envelope, Purpose, Request, Response, invalid};
+use super::guest::Guest;
+use super::link::{LinkReader, LinkWriter, write_now};
+use super::message::{self, Envelope, PARTS_IN_FLIGHT_MAX, Purpose, Request, Response, invalid};
 use super::receive::Receiver;
-use super::send::PARTS_IN_FLIGHT_MAX;
-use super::server::{Guest, Server};
 use crate::clock;
 use crate::raft::peer::{Answers, NodeFailure};
+use crate::task::Tasks;
 
 /// Requests under way on one connection.
 const IN_FLIGHT_MAX: usize = 512;
@@ -64,20 +62,25 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub(super) fn new(server: &Server, guest: Guest) -> Self {
+    pub(super) fn new(
+        guest: Guest,
+        answers: &Arc<dyn Answers>,
+        counts: &Counts,
+        tasks: &Tasks,
+    ) -> Self {
         let (snapshots, requests) = mpsc::channel(SNAPSHOT_QUEUE);
         let (responses, received) = mpsc::channel(SNAPSHOT_QUEUE);
         if guest.purpose == Purpose::Snapshot {
             let parts = Receiver {
-                answers: Arc::clone(&server.answers),
+                answers: Arc::clone(answers),
                 from: guest.from,
                 joining: guest.joining,
             };
-            server.tasks.spawn(parts.receive(requests, responses));
+            tasks.spawn(parts.receive(requests, responses));
         }
         Self {
-            answers: Arc::clone(&server.answers),
-            counts: server.counts.clone(),
+            answers: Arc::clone(answers),
+            counts: counts.clone(),
             guest,
             under_way: FuturesUnordered::new(),
             octets: 0,
@@ -146,12 +149,8 @@ impl Connection {
             return message::put(&mut self.out, &Envelope { number, body });
         }
         (self.asked, self.until) = (true, clock::now() + IDLE_TIMEOUT);
-        check(
-            self.guest.purpose,
-            self.guest.from,
-            &*self.answers,
-            &request,
-        )?;
+        let Guest { purpose, from, .. } = self.guest;
+        check(purpose, from, &*self.answers, &request)?;
         if let Err(text) = self.permit(&request)? {
             let body = Response::Failed(text);
             return message::put(&mut self.out, &Envelope { number, body });
@@ -165,7 +164,9 @@ impl Connection {
         }
         let (answers, joining) = (Arc::clone(&self.answers), self.guest.joining);
         let mut under_way: UnderWay = Box::pin(async move {
-            let mut body = answer(&*answers, request).await;
+            let mut body = answer(&*answers, request)
+                .await
+                .unwrap_or_else(|NodeFailure(text)| Response::Failed(text));
             if let Some(cluster) = joining.filter(|_| is_taken(&body))
                 && answers.is_initialized()
                 && let Err(NodeFailure(text)) = answers.enter(cluster).await
@@ -231,11 +232,7 @@ impl Connection {
         if self.out.is_empty() {
             return Ok(());
         }
-        let written = async {
-            writing.write_all(&self.out).await?;
-            writing.flush().await
-        };
-        timeout(WRITE_TIMEOUT, written).await??;
+        timeout(WRITE_TIMEOUT, write_now(writing, &self.out)).await??;
         self.out.clear();
         Ok(())
     }
@@ -243,41 +240,26 @@ impl Connection {
 
 /// Whether entries were taken: who sent them leads.
 fn is_taken(response: &Response) -> bool {
-    use AppendEntriesResponse::{PartialSuccess, Success};
+    use openraft::raft::AppendEntriesResponse::{PartialSuccess, Success};
     matches!(response, Response::Append(Success | PartialSuccess(_)))
 }
 
-async fn answer(answers: &dyn Answers, request: Request) -> Response {
-    let failed = |NodeFailure(text)| Response::Failed(text);
-    match request {
-        Request::Append(request) => {
-            let answered = answers.append(request).await;
-            answered.map_or_else(failed, Response::Append)
-        }
-        Request::Vote { request, before } => {
-            let answered = answers.vote(request, before).await;
-            answered.map_or_else(failed, Response::Vote)
-        }
-        Request::Transfer(request) => {
-            let answered = answers.transfer(request).await;
-            answered.map_or_else(failed, Response::Transfer)
-        }
+async fn answer(answers: &dyn Answers, request: Request) -> Result<Response, NodeFailure> {
+    Ok(match request {
+        Request::Append(request) => Response::Append(answers.append(request).await?),
+        Request::Vote { request, before } => Response::Vote(answers.vote(request, before).await?),
+        Request::Transfer(request) => Response::Transfer(answers.transfer(request).await?),
         Request::Propose(commands) => {
             let commands = commands.into_iter().map(|command| command.0).collect();
             let results = answers.propose(commands).await.into_iter();
-            Response::Propose(
-                results
-                    .map(|result| result.map(Into::into).map_err(Into::into))
-                    .collect(),
-            )
+            Response::Propose(results.map(|result| result.map(Into::into)).collect())
         }
-        Request::ReadIndex(freshness) => {
-            let index = answers.read_index(freshness.into()).await;
-            Response::ReadIndex(index.map(|index| index.0).map_err(Into::into))
+        Request::ReadIndex(consistency) => {
+            Response::ReadIndex(answers.read_index(consistency).await.map(|index| index.0))
         }
         Request::Ping => Response::Pong,
         Request::SnapshotBegin | Request::SnapshotPart(_) | Request::SnapshotEnd { .. } => {
             Response::Failed("snapshots have connections of their own".to_owned())
         }
-    }
+    })
 }

@@ -45,11 +45,12 @@ pub(super) fn strangers_room() -> Shares {
 pub(super) struct FrameReader<R> {
     inner: R,
     kept: BytesMut,
-    octets_max: usize,
+    /// Longest message that is accepted.
+    pub(super) octets_max: usize,
     /// When the message that is being received began; moved on while nobody could read.
     began: Option<Instant>,
     /// Where memory for messages is taken from; `None` for those who may have what they need.
-    share: Option<Share>,
+    pub(super) share: Option<Share>,
     held: Option<Reservation>,
 }
 
@@ -64,16 +65,6 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             share: None,
             held: None,
         }
-    }
-
-    /// Reads messages of at most this many octets from now on.
-    pub(super) fn set_max(&mut self, octets_max: usize) {
-        self.octets_max = octets_max;
-    }
-
-    /// Takes memory for messages from that share from now on.
-    pub(super) fn set_share(&mut self, share: Share) {
-        self.share = Some(share);
     }
 
     /// For so long nobody has read, which is not the sender's fault.
@@ -270,7 +261,7 @@ mod tests {
         let begin = async |last: u8, chunks: usize| {
             let (ours, mut theirs) = tokio::io::duplex(1 << 20);
             let mut reader = FrameReader::new(ours, FRAME_OCTETS_MAX);
-            reader.set_share(room.of(address(last)));
+            reader.share = Some(room.of(address(last)));
             theirs
                 .write_all(&(1_u32 << 20).to_be_bytes())
                 .await

@@ -8,7 +8,7 @@
 use std::collections::HashMap;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::io::{AsyncWriteExt, ReadHalf, WriteHalf};
@@ -21,6 +21,8 @@ use super::counts::{Counts, Open};
 use super::frame::FrameReader;
 use super::message::{self, Envelope, Purpose, Request, Response};
 use crate::clock;
+use crate::raft::lock;
+use crate::raft::peer::AskError;
 use crate::rpc::Octets;
 use crate::task::Tasks;
 
@@ -39,17 +41,6 @@ const NOBODY: u64 = 0;
 
 pub(super) type LinkReader = FrameReader<ReadHalf<Box<dyn Octets>>>;
 pub(super) type LinkWriter = WriteHalf<Box<dyn Octets>>;
-
-/// Why a request has no answer.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum LinkError {
-    /// It was not sent.
-    #[error("nothing was sent: {0}")]
-    NotSent(String),
-    /// The connection broke; it may have been carried out.
-    #[error("the connection broke before the answer")]
-    Broken,
-}
 
 /// One connection. It ends when this is dropped.
 #[derive(Debug)]
@@ -85,9 +76,10 @@ impl Answer {
     /// Waits for it; may be dropped and called again.
     ///
     /// # Errors
-    /// [`LinkError::Broken`].
-    pub(super) async fn wait(&mut self) -> Result<Response, LinkError> {
-        (&mut self.0).await.map_err(|_| LinkError::Broken)
+    /// [`AskError::Unknown`].
+    pub(super) async fn wait(&mut self) -> Result<Response, AskError> {
+        let broke = |_| AskError::Unknown("the connection broke before the answer".to_owned());
+        (&mut self.0).await.map_err(broke)
     }
 }
 
@@ -100,7 +92,7 @@ impl Link {
         counts: &Counts,
         tasks: &Tasks,
     ) -> Self {
-        reading.set_max(super::frame::FRAME_OCTETS_MAX);
+        reading.octets_max = super::frame::FRAME_OCTETS_MAX;
         let (outgoing, frames) = mpsc::channel(OUTGOING_MAX);
         let shared = Arc::new(Shared {
             waiting: Mutex::new(Some(HashMap::new())),
@@ -149,13 +141,14 @@ impl Link {
     /// Sends a request behind those that were sent before. Its octets, and its answer to come.
     ///
     /// # Errors
-    /// [`LinkError::NotSent`].
-    pub(super) async fn send(&self, body: &Request) -> Result<(usize, Answer), LinkError> {
-        let gone = || LinkError::NotSent("the connection is gone".to_owned());
+    /// [`AskError::NotSent`].
+    pub(super) async fn send(&self, body: &Request) -> Result<(usize, Answer), AskError> {
+        let not_sent = |why: &str| AskError::NotSent(format!("nothing was sent: {why}"));
+        let gone = || not_sent("the connection is gone");
         let place = Arc::clone(&self.shared.places).acquire_owned().await;
         let place = place.map_err(|_| gone())?;
         let number = self.shared.number.fetch_add(1, Ordering::Relaxed);
-        let frame = encode(number, body)?;
+        let frame = encode(number, body).map_err(|error| not_sent(&error.to_string()))?;
         let room = self.outgoing.reserve().await.map_err(|_| gone())?;
         let (answer, answered) = oneshot::channel();
         let waiting = PendingCalls {
@@ -163,7 +156,7 @@ impl Link {
             term: body.term(),
             _place: place,
         };
-        match &mut *self.shared.lock() {
+        match &mut *lock(&self.shared.waiting) {
             Some(all) => all.insert(number, waiting),
             None => return Err(gone()),
         };
@@ -176,8 +169,8 @@ impl Link {
     /// Sends a request and waits for its answer.
     ///
     /// # Errors
-    /// [`LinkError`].
-    pub(super) async fn call(&self, body: &Request) -> Result<Response, LinkError> {
+    /// [`AskError`].
+    pub(super) async fn call(&self, body: &Request) -> Result<Response, AskError> {
         self.send(body).await?.1.wait().await
     }
 }
@@ -192,10 +185,9 @@ fn silence(purpose: Purpose) -> Duration {
     }
 }
 
-fn encode(number: u64, body: &Request) -> Result<Vec<u8>, LinkError> {
+fn encode(number: u64, body: &Request) -> io::Result<Vec<u8>> {
     let mut frame = Vec::with_capacity(body.octets());
-    let put = message::put(&mut frame, &Envelope { number, body });
-    put.map_err(|error| LinkError::NotSent(error.to_string()))?;
+    message::put(&mut frame, &Envelope { number, body })?;
     Ok(frame)
 }
 
@@ -240,7 +232,7 @@ impl Shared {
     /// `InvalidData`: the answer tells of a term that there cannot be. This server would take it on,
     /// and keep it.
     fn answer(&self, message: Envelope<Response>) -> io::Result<()> {
-        let mut waiting = self.lock();
+        let mut waiting = lock(&self.waiting);
         let waiting = waiting.as_mut().and_then(|it| it.remove(&message.number));
         let Some(waiting) = waiting else {
             return Ok(());
@@ -254,19 +246,16 @@ impl Shared {
     }
 
     fn is_owed(&self) -> bool {
-        self.lock().as_ref().is_some_and(|all| !all.is_empty())
+        lock(&self.waiting)
+            .as_ref()
+            .is_some_and(|all| !all.is_empty())
     }
 
     /// Whoever waits learns that it is over.
     fn close(&self) {
         self.closed.cancel();
         self.places.close();
-        drop(self.lock().take());
-    }
-
-    /// A panic elsewhere does not make the table useless.
-    fn lock(&self) -> MutexGuard<'_, Option<HashMap<u64, PendingCalls>>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        drop(lock(&self.waiting).take());
     }
 }
 
@@ -284,11 +273,13 @@ async fn write(mut writing: LinkWriter, mut frames: mpsc::Receiver<Vec<u8>>) -> 
         {
             octets.extend_from_slice(&more);
         }
-        let written = async {
-            writing.write_all(&octets).await?;
-            writing.flush().await
-        };
-        timeout(WRITE_TIMEOUT, written).await??;
+        timeout(WRITE_TIMEOUT, write_now(&mut writing, &octets)).await??;
     }
     writing.shutdown().await
+}
+
+/// Writes `octets` and flushes them.
+pub(super) async fn write_now(writing: &mut LinkWriter, octets: &[u8]) -> io::Result<()> {
+    writing.write_all(octets).await?;
+    writing.flush().await
 }

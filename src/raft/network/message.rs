@@ -4,21 +4,19 @@
 //! servers of every version.
 
 use std::io;
-use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::alias::{SnapshotMetaOf, VoteOf};
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
-};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use strum::IntoStaticStr;
 
 use super::identity::{Challenge, Proof};
 use super::{bounded, frame, split};
 use crate::raft::peer::Introduction;
-use crate::raft::types::{Proposal, ServerId, Types};
+use crate::raft::types::{
+    AppendRequest, AppendResponse, Proposal, ServerId, SnapshotMeta, SnapshotResponse,
+    TransferRequest, TransferResponse, Vote, VoteRequest, VoteResponse, octet_string,
+};
 use crate::raft::{FreshError, ProposeError};
 use crate::store;
 use crate::store::Outcome;
@@ -28,12 +26,19 @@ use crate::types::{Consistency, Index};
 /// Version of these messages. A server takes in no other one.
 pub(super) const VERSION: u16 = 1;
 
-/// What a connection is for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+/// Octets of one part of a snapshot.
+pub(super) const PART_OCTETS: usize = 256 << 10;
+/// Parts on their way.
+pub(super) const PARTS_IN_FLIGHT_MAX: usize = 8;
+
+/// The purpose of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub(super) enum Purpose {
     /// Entries of the log, in their order.
     Log,
     /// Heartbeats, votes, and the transfer of the lead: short messages that wait for nothing.
+    #[strum(serialize = "signs")]
     Heartbeats,
     /// One snapshot after the other.
     Snapshot,
@@ -48,14 +53,7 @@ pub(super) enum Purpose {
 impl Purpose {
     /// The value of its label.
     pub(super) fn as_str(self) -> &'static str {
-        match self {
-            Self::Log => "log",
-            Self::Heartbeats => "signs",
-            Self::Snapshot => "snapshot",
-            Self::Asks => "asks",
-            Self::Inquiry => "inquiry",
-            Self::Identity(_) => "identity",
-        }
+        self.into()
     }
 
     /// Whether the first message is the whole question. Neither side tells its cluster then.
@@ -115,29 +113,26 @@ pub(super) enum Request {
     /// Whether anybody is there: answered at once, whatever else is under way.
     Ping,
     /// Entries, or a heartbeat.
-    Append(#[serde(deserialize_with = "bounded::append")] AppendEntriesRequest<Types>),
+    Append(#[serde(deserialize_with = "bounded::append")] AppendRequest),
     /// A vote; with `before`, whether it would be given.
-    Vote {
-        request: VoteRequest<Types>,
-        before: bool,
-    },
+    Vote { request: VoteRequest, before: bool },
     /// The lead is given away.
-    Transfer(TransferLeaderRequest<Types>),
+    Transfer(TransferRequest),
     /// A snapshot begins.
     SnapshotBegin,
     /// The next octets of it.
     SnapshotPart(Octets),
     /// It is whole.
     SnapshotEnd {
-        vote: VoteOf<Types>,
-        meta: SnapshotMetaOf<Types>,
+        vote: Vote,
+        meta: SnapshotMeta,
         octets: u64,
         checksum: u32,
     },
     /// Commands of a follower.
     Propose(#[serde(deserialize_with = "bounded::commands")] Vec<Proposal>),
     /// The position that a read must have seen.
-    ReadIndex(Freshness),
+    ReadIndex(#[serde(with = "WireConsistency")] Consistency),
 }
 
 impl Request {
@@ -155,9 +150,7 @@ impl Request {
             Self::ReadIndex(_) => "read_index",
         }
     }
-}
 
-impl Request {
     /// Octets that it takes, about.
     pub(super) fn octets(&self) -> usize {
         let around = 128;
@@ -190,7 +183,7 @@ impl Response {
     /// The term that the other side is in, where the answer tells it.
     pub(super) fn term(&self) -> Option<u64> {
         let vote = match self {
-            Self::Append(AppendEntriesResponse::HigherVote(vote)) => vote,
+            Self::Append(AppendResponse::HigherVote(vote)) => vote,
             Self::Vote(response) => &response.vote,
             Self::SnapshotEnd(response) => &response.vote,
             _ => return None,
@@ -203,60 +196,29 @@ impl Response {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Response {
     Pong,
-    Append(AppendEntriesResponse<Types>),
-    Vote(VoteResponse<Types>),
-    Transfer(TransferLeaderResponse<Types>),
+    Append(AppendResponse),
+    Vote(VoteResponse),
+    Transfer(TransferResponse),
     /// The octets so far are kept.
     SnapshotPart,
-    SnapshotEnd(SnapshotResponse<Types>),
-    Propose(Vec<Result<WireOutcome, WireProposeError>>),
-    ReadIndex(Result<u64, Stale>),
+    SnapshotEnd(SnapshotResponse),
+    Propose(Vec<Result<WireOutcome, ProposeError>>),
+    ReadIndex(Result<u64, FreshError>),
     /// The server cannot do it: it has stopped, or its storage failed.
     Failed(String),
 }
 
 /// Octets as one string of them.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Octets(pub(super) Bytes);
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Octets(#[serde(with = "octet_string")] pub(super) Bytes);
 
-impl Serialize for Octets {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_bytes(&self.0)
-    }
-}
-
-impl<'de> Deserialize<'de> for Octets {
-    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Proposal::deserialize(deserializer).map(|proposal| Self(proposal.0))
-    }
-}
-
-/// [`Consistency`] of a read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Freshness {
-    Lease,
-    Majority,
-    Any,
-}
-
-impl From<Consistency> for Freshness {
-    fn from(consistency: Consistency) -> Self {
-        match consistency {
-            Consistency::Default => Self::Lease,
-            Consistency::Consistent => Self::Majority,
-            Consistency::Stale => Self::Any,
-        }
-    }
-}
-
-impl From<Freshness> for Consistency {
-    fn from(freshness: Freshness) -> Self {
-        match freshness {
-            Freshness::Lease => Self::Default,
-            Freshness::Majority => Self::Consistent,
-            Freshness::Any => Self::Stale,
-        }
-    }
+/// The order of [`Consistency`] on the wire.
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Consistency")]
+enum WireConsistency {
+    Default,
+    Consistent,
+    Stale,
 }
 
 /// [`Outcome`] of a command. Earlier releases know the first three forms; all else takes the last.
@@ -292,73 +254,6 @@ impl From<WireOutcome> for Outcome {
                 Self::Refused(Refusal::NodeNameTaken { name, owner }.into())
             }
             WireOutcome::Any(outcome) => outcome,
-        }
-    }
-}
-
-/// [`ProposeError`] of a command.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum WireProposeError {
-    Busy { limit: u64 },
-    Deadline { limit: Duration },
-    NoLeader,
-    TooLarge { octets: u64, limit: u64 },
-}
-
-impl From<ProposeError> for WireProposeError {
-    fn from(error: ProposeError) -> Self {
-        match error {
-            ProposeError::Busy { limit } => Self::Busy {
-                limit: u64::try_from(limit).unwrap_or(u64::MAX),
-            },
-            ProposeError::Deadline { limit } => Self::Deadline { limit },
-            // Whoever asks waits for another leader.
-            ProposeError::NoLeader | ProposeError::NoRoom => Self::NoLeader,
-            ProposeError::TooLarge { octets, limit } => Self::TooLarge {
-                octets: u64::try_from(octets).unwrap_or(u64::MAX),
-                limit: u64::try_from(limit).unwrap_or(u64::MAX),
-            },
-        }
-    }
-}
-
-impl From<WireProposeError> for ProposeError {
-    fn from(error: WireProposeError) -> Self {
-        match error {
-            WireProposeError::Busy { limit } => Self::Busy {
-                limit: usize::try_from(limit).unwrap_or(usize::MAX),
-            },
-            WireProposeError::Deadline { limit } => Self::Deadline { limit },
-            WireProposeError::NoLeader => Self::NoLeader,
-            WireProposeError::TooLarge { octets, limit } => Self::TooLarge {
-                octets: usize::try_from(octets).unwrap_or(usize::MAX),
-                limit: usize::try_from(limit).unwrap_or(usize::MAX),
-            },
-        }
-    }
-}
-
-/// [`FreshError`] of a read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Stale {
-    NoLeader,
-    NotReady,
-}
-
-impl From<FreshError> for Stale {
-    fn from(error: FreshError) -> Self {
-        match error {
-            FreshError::NoLeader => Self::NoLeader,
-            FreshError::NotReady => Self::NotReady,
-        }
-    }
-}
-
-impl From<Stale> for FreshError {
-    fn from(stale: Stale) -> Self {
-        match stale {
-            Stale::NoLeader => Self::NoLeader,
-            Stale::NotReady => Self::NotReady,
         }
     }
 }

@@ -7,17 +7,20 @@ use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::alias::{SnapshotMetaOf, VoteOf};
 use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::message::{Envelope, Octets, Request, Response};
 use crate::raft::peer::Answers;
 use crate::raft::snapshots::{Image, PartialSnapshot};
-use crate::raft::types::{ServerId, Types};
+use crate::raft::types::{ServerId, SnapshotMeta, Vote};
 
 /// Longest wait for the next part of a snapshot that has begun: it keeps others from being received.
 const PART_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Any failure to receive; the sender gets its text.
+type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 /// Receives what one connection sends.
 pub(super) struct Receiver {
@@ -48,13 +51,13 @@ impl Receiver {
                     let whole = (octets, checksum);
                     self.end(partial.take(), vote, meta, whole).await
                 }
-                _ => Err("no part of a snapshot".to_owned()),
+                _ => Err("no part of a snapshot".into()),
             };
             let body = received.unwrap_or_else(|text| {
                 if partial.take().is_some() {
                     tracing::warn!("the snapshot of the leader cannot be received: {text}");
                 }
-                Response::Failed(text)
+                Response::Failed(text.to_string())
             });
             if responses.send(Envelope { number, body }).await.is_err() {
                 return;
@@ -78,12 +81,11 @@ impl Receiver {
         requests.recv().await
     }
 
-    fn begin(&self, partial: &mut Option<Partial>) -> Result<Response, String> {
+    fn begin(&self, partial: &mut Option<Partial>) -> Result<Response, Failure> {
         // One that was given up makes room first.
         *partial = None;
-        let incoming = self.answers.incoming(self.from);
         *partial = Some(Partial {
-            incoming: incoming.map_err(|failed| failed.to_string())?,
+            incoming: self.answers.incoming(self.from)?,
             octets: 0,
             checksum: 0,
         });
@@ -93,24 +95,23 @@ impl Receiver {
     async fn end(
         &self,
         partial: Option<Partial>,
-        vote: VoteOf<Types>,
-        meta: SnapshotMetaOf<Types>,
+        vote: Vote,
+        meta: SnapshotMeta,
         whole: (u64, u32),
-    ) -> Result<Response, String> {
+    ) -> Result<Response, Failure> {
         let partial = partial.ok_or("an end before the beginning")?;
         let have = (partial.octets, partial.checksum);
         if have != whole {
-            return Err(format!(
+            let text = format!(
                 "{} octets with checksum {:08x} came of {} with {:08x}",
                 have.0, have.1, whole.0, whole.1
-            ));
+            );
+            return Err(text.into());
         }
-        let image: Image = on_disk(move || partial.incoming.finish()).await?;
-        let installed = self.answers.install(vote, meta, image).await;
-        let installed = installed.map_err(|failed| failed.to_string())?;
+        let image: Image = spawn_blocking(move || partial.incoming.finish()).await??;
+        let installed = self.answers.install(vote, meta, image).await?;
         if let Some(cluster) = self.joining.filter(|_| installed.vote == vote) {
-            let entered = self.answers.enter(cluster).await;
-            entered.map_err(|failed| failed.to_string())?;
+            self.answers.enter(cluster).await?;
         }
         Ok(Response::SnapshotEnd(installed))
     }
@@ -123,7 +124,7 @@ struct Partial {
     checksum: u32,
 }
 
-async fn add(partial: &mut Option<Partial>, octets: Octets) -> Result<Response, String> {
+async fn add(partial: &mut Option<Partial>, octets: Octets) -> Result<Response, Failure> {
     let mut taken = partial.take().ok_or("a part before the beginning")?;
     let write = move || {
         let Octets(octets) = octets;
@@ -132,15 +133,6 @@ async fn add(partial: &mut Option<Partial>, octets: Octets) -> Result<Response, 
         taken.checksum = crc32c::crc32c_append(taken.checksum, &octets);
         io::Result::Ok(taken)
     };
-    *partial = Some(on_disk(write).await?);
+    *partial = Some(spawn_blocking(write).await??);
     Ok(Response::SnapshotPart)
-}
-
-/// Does what waits for the disk on a thread that may.
-async fn on_disk<T: Send + 'static>(
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> Result<T, String> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|error| error.to_string())?
-        .map_err(|error| error.to_string())
 }

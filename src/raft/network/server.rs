@@ -10,19 +10,19 @@ use std::collections::HashSet;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::AtomicUsize;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::io::AsyncWriteExt;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use super::connection::Connection;
 use super::counts::{Counts, Refusal};
 use super::frame::{FRAME_OCTETS_MAX, FrameReader, HELLO_OCTETS_MAX, strangers_room};
-use super::link::{LinkReader, LinkWriter};
+use super::guest::{Guest, VotedCluster};
+use super::link::{LinkReader, LinkWriter, write_now};
 use super::message::{self, First, Hello, Purpose, VERSION, Welcome};
-use crate::clients::{Clients, Place};
-use crate::clock;
+use crate::clients::Clients;
+use crate::raft::lock;
 use crate::raft::peer::Answers;
 use crate::raft::proposer::COMMAND_OCTETS_MAX;
 use crate::raft::types::ServerId;
@@ -45,61 +45,21 @@ const MEMBERS_MAX: usize = 512;
 const MEMBERS_OF_ADDRESS_MAX: usize = 128;
 /// Longest message where none is long, in octets.
 const SHORT_OCTETS_MAX: usize = 1 << 20;
-/// How long a vote of a server without a cluster binds it to that of the candidate.
-const COURTED: Duration = Duration::from_secs(30);
 /// Addresses that were logged, at most; after that all may be logged again.
 const TOLD_MAX: usize = 1_024;
 
 /// Serves other servers' connections.
 pub(super) struct Server {
-    pub(super) id: ServerId,
-    pub(super) answers: Arc<dyn Answers>,
-    pub(super) counts: Counts,
-    pub(super) tasks: Tasks,
+    id: ServerId,
+    answers: Arc<dyn Answers>,
+    counts: Counts,
+    tasks: Tasks,
     strangers: Arc<Clients>,
     guests: Arc<Clients>,
     members: Arc<Clients>,
     room: Shares,
     courted: Arc<VotedCluster>,
     told: Mutex<HashSet<IpAddr>>,
-}
-
-/// Who has been let in.
-pub(super) struct Guest {
-    pub(super) purpose: Purpose,
-    pub(super) from: ServerId,
-    pub(super) address: IpAddr,
-    /// The cluster that this server would enter with what it is sent.
-    pub(super) joining: Option<u128>,
-    pub(super) courted: Arc<VotedCluster>,
-    /// Whether other servers of this one's cluster are at that address.
-    is_member: bool,
-    _place: Place,
-}
-
-/// For which cluster this server, while it has none, has voted last. It enters one only with a log;
-/// in between it must not help to found two. In memory, and for a while only: a vote that a stranger
-/// has asked for shall not keep it from its own cluster.
-#[derive(Debug, Default)]
-pub(super) struct VotedCluster(Mutex<Option<(u128, Instant)>>);
-
-impl VotedCluster {
-    /// Whether it may vote in that cluster now; it is bound to it then.
-    pub(super) fn court(&self, cluster: u128) -> bool {
-        let mut bound = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let now = clock::now();
-        if bound.is_some_and(|(to, since)| to != cluster && now < since + COURTED) {
-            return false;
-        }
-        *bound = Some((cluster, now));
-        true
-    }
-
-    /// Whether it is bound to one.
-    fn is_bound(&self) -> bool {
-        let bound = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        bound.is_some_and(|(_, since)| clock::now() < since + COURTED)
-    }
 }
 
 /// Why a connection is closed, with what both sides are told.
@@ -141,22 +101,19 @@ impl Server {
                 format!("version {version} of the Raft messages; this server speaks {VERSION}"),
             )),
         };
-        let guest = match admitted {
-            Ok(admitted) => admitted,
-            Err(Rejection(refusal, text)) => {
-                welcome(&mut writing, &Welcome::Refused(text.clone())).await?;
-                return Err(Rejection(refusal, text));
-            }
-        };
+        if let Err(Rejection(_, text)) = &admitted {
+            welcome(&mut writing, &Welcome::Refused(text.clone())).await?;
+        }
+        let guest = admitted?;
         let accepted = self.accept(guest.purpose).map_err(gone)?;
         welcome(&mut writing, &accepted).await?;
         drop(stranger);
         if guest.purpose.ends_with_welcome() {
             return Ok(());
         }
-        reading.set_max(message_octets_max(guest.purpose));
+        reading.octets_max = message_octets_max(guest.purpose);
         if !guest.is_member {
-            reading.set_share(self.room.of(guest.address));
+            reading.share = Some(self.room.of(guest.address));
         }
         self.entertain(guest, reading, writing, peer).await;
         Ok(())
@@ -190,8 +147,8 @@ impl Server {
         peer: SocketAddr,
     ) {
         let _open = self.counts.open(guest.purpose);
-        let served = Connection::new(self, guest).serve(reading, writing).await;
-        if let Err(error) = served {
+        let connection = Connection::new(guest, &self.answers, &self.counts, &self.tasks);
+        if let Err(error) = connection.serve(reading, writing).await {
             match error.kind() {
                 ErrorKind::InvalidData => {
                     self.counts.violations.inc();
@@ -260,7 +217,7 @@ impl Server {
 
     /// Tells of it once for an address, and again after many others.
     fn tell(&self, peer: SocketAddr, text: &str) {
-        let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut told = lock(&self.told);
         if told.len() >= TOLD_MAX {
             told.clear();
         }
@@ -313,11 +270,7 @@ async fn read_hello(reading: &mut LinkReader) -> Result<First<Hello>, Rejection>
 
 async fn welcome(writing: &mut LinkWriter, welcome: &Welcome) -> Result<(), Rejection> {
     let octets = message::put_first(VERSION, welcome).map_err(gone)?;
-    let written = async {
-        writing.write_all(&octets).await?;
-        writing.flush().await
-    };
-    match timeout(HELLO_TIMEOUT, written).await {
+    match timeout(HELLO_TIMEOUT, write_now(writing, &octets)).await {
         Ok(written) => written.map_err(gone),
         Err(_) => Err(gone("it does not take the answer")),
     }

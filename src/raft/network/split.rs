@@ -1,11 +1,9 @@
 //! Requests of a moderate length: the library bounds the number of entries, not their octets.
 
 use openraft::EntryPayload;
-use openraft::alias::{EntryOf, LogIdOf};
-use openraft::raft::AppendEntriesRequest;
 
 use super::bounded::ENTRIES_MAX;
-use crate::raft::types::Types;
+use crate::raft::types::{AppendRequest, Entry, LogId};
 
 /// Octets of the entries of one request, unless one alone has more.
 const ENTRIES_OCTETS: usize = 1 << 20;
@@ -15,12 +13,12 @@ const AROUND: usize = 64;
 const OF_SERVER: usize = 128;
 
 /// The same entries in requests that follow each other; at least one.
-pub(super) fn split(request: AppendEntriesRequest<Types>) -> Vec<AppendEntriesRequest<Types>> {
+pub(super) fn split(request: AppendRequest) -> Vec<AppendRequest> {
     let few = request.entries.len() <= ENTRIES_MAX;
     if few && request.entries.iter().map(octets).sum::<usize>() <= ENTRIES_OCTETS {
         return vec![request];
     }
-    let part = |previous: Option<LogIdOf<Types>>| AppendEntriesRequest::<Types> {
+    let part = |previous: Option<LogId>| AppendRequest {
         vote: request.vote,
         prev_log_id: previous,
         entries: Vec::new(),
@@ -45,7 +43,7 @@ pub(super) fn split(request: AppendEntriesRequest<Types>) -> Vec<AppendEntriesRe
 }
 
 /// What an entry takes, about.
-pub(super) fn octets(entry: &EntryOf<Types>) -> usize {
+pub(super) fn octets(entry: &Entry) -> usize {
     AROUND
         + match &entry.payload {
             EntryPayload::Blank => 0,
@@ -55,7 +53,7 @@ pub(super) fn octets(entry: &EntryOf<Types>) -> usize {
 }
 
 /// Whether each entry comes right behind the one before.
-pub(super) fn is_in_order(request: &AppendEntriesRequest<Types>) -> bool {
+pub(super) fn is_in_order(request: &AppendRequest) -> bool {
     let mut previous = request.prev_log_id.map(|id| id.index);
     request.entries.iter().all(|entry| {
         let index = entry.log_id.index;

@@ -5,21 +5,21 @@
 
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
-use tokio::io::AsyncWriteExt;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::counts::Counts;
 use super::frame::{FrameReader, HELLO_OCTETS_MAX};
 use super::identity::Challenge;
-use super::link::{Link, LinkReader, LinkWriter};
+use super::link::{Link, LinkReader, LinkWriter, write_now};
 use super::message::{self, First, Hello, Purpose, VERSION, Welcome};
-use crate::raft::Peers;
+use crate::raft::peer::AskError;
 use crate::raft::types::{ClusterRelation, Identity, ServerId};
+use crate::raft::{Peers, lock};
 use crate::rpc::{dial, octet};
 use crate::task::Tasks;
 use crate::tls::Tls;
@@ -28,11 +28,6 @@ use crate::tls::Tls;
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest wait for the welcome.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Why there is no connection. Nothing was sent.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub(super) struct DialError(pub(super) String);
 
 /// Opens connections to servers.
 pub(super) struct Dialler {
@@ -47,51 +42,34 @@ pub(super) struct Dialler {
 }
 
 /// A connection on which both sides have said who they are.
-struct GreetedConnection {
+pub(super) struct GreetedConnection {
     reading: LinkReader,
     writing: LinkWriter,
     hello: Hello,
     welcome: First<Welcome>,
 }
 
-/// What a server has said of itself.
-pub(super) struct PeerGreeting {
-    pub(super) reading: LinkReader,
-    pub(super) writing: LinkWriter,
-    pub(super) initialized: bool,
-}
-
 impl Dialler {
-    /// Opens a connection and makes both sides known to each other.
+    /// Opens a connection and makes both sides known to each other. Also returns whether the
+    /// server has a log.
     ///
     /// # Errors
-    /// [`DialError`].
+    /// [`AskError::NotSent`].
     pub(super) async fn meet(
         &self,
         address: SocketAddr,
         to: Option<ServerId>,
         purpose: Purpose,
-    ) -> Result<PeerGreeting, DialError> {
-        let met = self.try_meet(address, to, purpose).await;
-        met.inspect_err(|_| {
+    ) -> Result<(GreetedConnection, bool), AskError> {
+        let met = self.greet(address, to, purpose).await.and_then(|greeted| {
+            let initialized =
+                accepted(&greeted.welcome, &greeted.hello).map_err(|text| failed(address, text))?;
+            Ok((greeted, initialized))
+        });
+        if met.is_err() {
             self.counts.dials_failed.inc();
-        })
-    }
-
-    async fn try_meet(
-        &self,
-        address: SocketAddr,
-        to: Option<ServerId>,
-        purpose: Purpose,
-    ) -> Result<PeerGreeting, DialError> {
-        let greeted = self.greet(address, to, purpose).await?;
-        let initialized = accepted(&greeted.welcome, &greeted.hello)
-            .map_err(|text| DialError(format!("{address}: {text}")))?;
-        Ok(PeerGreeting {
-            reading: greeted.reading,
-            writing: greeted.writing,
-            initialized,
-        })
+        }
+        met
     }
 
     /// Asks the server there who it is. It is told neither this server's cluster nor a proof.
@@ -102,7 +80,7 @@ impl Dialler {
         &self,
         id: ServerId,
         address: SocketAddr,
-    ) -> Result<Identity, DialError> {
+    ) -> Result<Identity, AskError> {
         let challenge = Challenge::random();
         let purpose = Purpose::Identity(challenge);
         let greeted = self.greet(address, Some(id), purpose).await?;
@@ -115,7 +93,7 @@ impl Dialler {
             other => {
                 let refused = accepted(&other, &greeted.hello).err();
                 let text = refused.unwrap_or_else(|| "no answer to that question".to_owned());
-                return Err(DialError(format!("{address}: {text}")));
+                return Err(failed(address, text));
             }
         };
         let ours = *self.cluster.borrow();
@@ -138,37 +116,31 @@ impl Dialler {
         address: SocketAddr,
         to: Option<ServerId>,
         purpose: Purpose,
-    ) -> Result<GreetedConnection, DialError> {
-        let failed = |text: &dyn std::fmt::Display| DialError(format!("{address}: {text}"));
+    ) -> Result<GreetedConnection, AskError> {
         let dialled = dial(address, octet::RAFT, self.tls.as_ref());
         let dialled = timeout(DIAL_TIMEOUT, dialled).await;
         let connection = dialled
-            .map_err(|_| failed(&format_args!("no connection within {DIAL_TIMEOUT:?}")))?
-            .map_err(|error| failed(&error))?;
+            .map_err(|_| failed(address, format!("no connection within {DIAL_TIMEOUT:?}")))?
+            .map_err(|error| failed(address, error))?;
         let (reading, mut writing) = tokio::io::split(connection);
         let mut reading = FrameReader::new(reading, HELLO_OCTETS_MAX);
+        let ours = *self.cluster.borrow();
         let hello = Hello {
-            cluster: self
-                .cluster
-                .borrow()
-                .filter(|_| !purpose.ends_with_welcome()),
+            cluster: ours.filter(|_| !purpose.ends_with_welcome()),
             from: self.id,
             to,
             purpose,
         };
         let exchange = async {
-            writing
-                .write_all(&message::put_first(VERSION, &hello)?)
-                .await?;
-            writing.flush().await?;
+            write_now(&mut writing, &message::put_first(VERSION, &hello)?).await?;
             let frame = reading.next().await?;
             let frame = frame.ok_or_else(|| message::invalid("it hung up without an answer"))?;
             message::read_first::<Welcome>(&frame)
         };
         let first = timeout(WELCOME_TIMEOUT, exchange).await;
         let welcome = first
-            .map_err(|_| failed(&format_args!("no answer within {WELCOME_TIMEOUT:?}")))?
-            .map_err(|error| failed(&error))?;
+            .map_err(|_| failed(address, format!("no answer within {WELCOME_TIMEOUT:?}")))?
+            .map_err(|error| failed(address, error))?;
         Ok(GreetedConnection {
             reading,
             writing,
@@ -202,7 +174,7 @@ fn accepted(first: &First<Welcome>, hello: &Hello) -> Result<bool, String> {
     }
 }
 
-type DialOutcome = Result<Arc<Link>, DialError>;
+type DialOutcome = Result<Arc<Link>, AskError>;
 
 #[derive(Debug)]
 enum Slot {
@@ -213,7 +185,7 @@ enum Slot {
 
 /// One server, for one purpose.
 pub(super) struct Target {
-    dialler: Arc<Dialler>,
+    pub(super) dialler: Arc<Dialler>,
     pub(super) id: ServerId,
     purpose: Purpose,
     /// Where the log has it.
@@ -237,11 +209,6 @@ impl Target {
         })
     }
 
-    /// Who asks.
-    pub(super) fn own_id(&self) -> ServerId {
-        self.dialler.id
-    }
-
     /// The log has it there now.
     pub(super) fn set_known(&self, address: SocketAddr) {
         *lock(&self.known) = address;
@@ -250,7 +217,7 @@ impl Target {
     /// The connection; it is opened where there is none.
     ///
     /// # Errors
-    /// [`DialError`].
+    /// [`AskError::NotSent`].
     pub(super) async fn link(self: &Arc<Self>) -> DialOutcome {
         let mut dialling = {
             let mut slot = lock(&self.slot);
@@ -268,7 +235,7 @@ impl Target {
                 }
             }
         };
-        let stopped = || DialError("this server stops".to_owned());
+        let stopped = || AskError::NotSent("this server stops".to_owned());
         let dialled = dialling.wait_for(Option::is_some).await;
         let dialled = dialled.map_err(|_| stopped())?.clone();
         dialled.ok_or_else(stopped)?
@@ -285,7 +252,7 @@ impl Target {
     async fn dial(&self, done: &watch::Sender<Option<DialOutcome>>) {
         let dialler = &self.dialler;
         let met = self.meet().await;
-        let made = met.map(|met| {
+        let made = met.map(|(met, _)| {
             let (counts, tasks) = (&dialler.counts, &dialler.tasks);
             let link = Link::start(met.reading, met.writing, self.purpose, counts, tasks);
             Arc::new(link)
@@ -296,13 +263,11 @@ impl Target {
         };
         done.send_replace(Some(made));
     }
-}
 
-impl Target {
     /// Looks for the server where the log has it, and at the same time where gossip has it.
     /// **Invariant**: gossip's word is a hint. Who answers there must prove that it is the server
     /// before it is told of the cluster.
-    async fn meet(&self) -> Result<PeerGreeting, DialError> {
+    async fn meet(&self) -> Result<(GreetedConnection, bool), AskError> {
         let dialler = &self.dialler;
         let known = *lock(&self.known);
         let meet = |address| dialler.meet(address, Some(self.id), self.purpose);
@@ -328,7 +293,6 @@ impl Target {
     }
 }
 
-/// A panic elsewhere does not make what is guarded useless.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+fn failed(address: SocketAddr, why: impl std::fmt::Display) -> AskError {
+    AskError::NotSent(format!("{address}: {why}"))
 }

@@ -4,17 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::alias::LogIdOf;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{ChangeMembers, Instant as _};
 use tokio::time::timeout;
 
-use crate::raft::types::{Contact, Peer, SERVERS_MAX, ServerId, Types};
+use crate::raft::core::Core;
+use crate::raft::types::{Contact, LogId, Peer, SERVERS_MAX, ServerId, Types};
 use crate::raft::{Change, ChangeError};
 use crate::types::Index;
 
-use super::{Core, Node};
+use super::Node;
 
 /// Longest wait for a change to be committed.
 const CHANGE: Duration = Duration::from_secs(10);
@@ -22,27 +22,21 @@ const CHANGE: Duration = Duration::from_secs(10);
 const STEP_DOWN: Duration = Duration::from_secs(5);
 
 impl Node {
-    /// See [`super::super::Raft::bootstrap`]. Works on the thread of the library.
-    pub(in crate::raft) async fn bootstrap(
-        self: &Arc<Self>,
+    /// Founds the cluster. Must run on the thread of openraft.
+    pub(in crate::raft) async fn found(
+        &self,
         servers: BTreeMap<ServerId, Peer>,
     ) -> Result<(), ChangeError> {
-        let node = Arc::clone(self);
-        self.change_on_thread(async move { node.found(servers).await })
-            .await
-    }
-
-    async fn found(&self, servers: BTreeMap<ServerId, Peer>) -> Result<(), ChangeError> {
         let held = self.changing.try_lock();
         let _held = held.map_err(|_| ChangeError::UnderWay)?;
         let library = &self.core.library;
         if library.is_initialized().await.map_err(failed)? {
             let what = "this server has a log already: it is a part of a cluster";
-            return Err(ChangeError::Failed(what.to_owned()));
+            return Err(failed(what));
         }
         if !servers.contains_key(&self.core.id) {
             let what = "this server is not among those that are to found the cluster";
-            return Err(ChangeError::Failed(what.to_owned()));
+            return Err(failed(what));
         }
         if servers.len() > SERVERS_MAX {
             return Err(too_many());
@@ -58,7 +52,7 @@ impl Node {
             let leads = status.wait_for(|status| status.leads());
             let leads = timeout(CHANGE, leads).await;
             leads
-                .map_err(|_| ChangeError::Failed("this server does not lead yet".to_owned()))?
+                .map_err(|_| failed("this server does not lead yet"))?
                 .map_err(failed)?;
         }
         Ok(())
@@ -76,22 +70,14 @@ impl Node {
         .await
     }
 
-    /// See [`super::super::Raft::step_down`].
-    pub(in crate::raft) async fn step_down(&self) -> bool {
-        let core = self.core.clone();
-        let moved = self.change_on_thread(async move { Ok(core.step_down().await) });
-        // Whoever has ended does not lead.
-        moved.await.unwrap_or(true)
-    }
-
     /// Runs `work` on the thread of the library: it goes on though the caller gives up, and its
     /// timers are those of the library.
-    async fn change_on_thread<T: Send + 'static>(
+    pub(in crate::raft) async fn change_on_thread<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T, ChangeError>> + Send + 'static,
     ) -> Result<T, ChangeError> {
         let done = self.on_thread(work).await;
-        done.unwrap_or_else(|| Err(ChangeError::Failed("this server stops".to_owned())))
+        done.unwrap_or_else(|| Err(failed("this server stops")))
     }
 
     /// Does `work` by the clock of the library's thread, whoever waits for it; `None` if that has
@@ -105,7 +91,7 @@ impl Node {
 }
 
 impl Core {
-    /// See [`super::recall::Recall::begin`].
+    /// See [`crate::raft::core::recall::Recall::begin`].
     pub(super) fn begin(&self) {
         self.recall.begin();
         self.library.runtime_config().elect(true);
@@ -118,7 +104,7 @@ impl Core {
         let others = metrics.replication.iter().flatten();
         let others = others.filter(|(id, _)| **id != self.id);
         let heartbeats = metrics.heartbeat.as_ref();
-        let contact = |(id, matched): (&ServerId, &Option<LogIdOf<Types>>)| {
+        let contact = |(id, matched): (&ServerId, &Option<LogId>)| {
             let answered = heartbeats.and_then(|all| all.get(id)?.as_ref());
             let silent = answered.map(|answered| answered.elapsed());
             let contact = Contact {
@@ -141,40 +127,26 @@ impl Core {
     }
 
     async fn change(&self, change: Change) -> Result<(), ChangeError> {
-        let is_voter = |id| {
-            let metrics = self.library.metrics();
-            let metrics = metrics.borrow_watched();
-            metrics
-                .membership_config
-                .voter_ids()
-                .any(|voter| voter == id)
-        };
         let (members, retain) = match change {
             Change::AddLearner(id, _) if !self.has_room_for(id) => return Err(too_many()),
-            Change::AddLearner(id, peer) => {
-                (ChangeMembers::AddNodes(BTreeMap::from([(id, peer)])), true)
-            }
+            Change::AddLearner(id, peer) => (ChangeMembers::AddNodes([(id, peer)].into()), true),
             Change::Promote(ids) => (ChangeMembers::AddVoterIds(ids), true),
-            Change::Remove(ids) if ids.iter().any(|id| is_voter(*id)) => {
+            Change::Remove(ids) if ids.iter().any(|id| self.is_voter(*id)) => {
                 (ChangeMembers::RemoveVoters(ids), false)
             }
             Change::Remove(ids) => (ChangeMembers::RemoveNodes(ids), true),
-            Change::Update(id, peer) => {
-                (ChangeMembers::SetNodes(BTreeMap::from([(id, peer)])), true)
-            }
+            Change::Update(id, peer) => (ChangeMembers::SetNodes([(id, peer)].into()), true),
             // Nothing on top of the change that was begun, so that only its end is left.
             Change::Settle => (ChangeMembers::AddVoterIds(BTreeSet::new()), true),
         };
         let changed = timeout(CHANGE, self.library.change_membership(members, retain)).await;
         match changed {
-            Err(_) => Err(ChangeError::Failed(format!(
-                "not committed within {CHANGE:?}"
-            ))),
+            Err(_) => Err(failed(format!("not committed within {CHANGE:?}"))),
             Ok(changed) => changed.map(drop).map_err(refused),
         }
     }
 
-    pub(super) async fn step_down(&self) -> bool {
+    pub(in crate::raft) async fn step_down(&self) -> bool {
         if !self.status.borrow().leads() {
             return true;
         }

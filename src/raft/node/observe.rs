@@ -14,16 +14,16 @@ use tracing::instrument::WithSubscriber as _;
 
 use crate::clock;
 use crate::metrics::Metrics;
+use crate::raft::core::Core;
+use crate::raft::lock;
 use crate::raft::log_store::Condition;
 use crate::raft::state_machine::ApplyProgress;
 use crate::raft::status::{Role, Server, Status};
 use crate::raft::types::Types;
 use crate::types::Index;
 
-use super::{Core, LastContact};
-
 /// Starts the tasks on the thread of the library, with which they end.
-pub(super) fn start(core: &Core, heard: Arc<LastContact>, told: ApplyProgress, metrics: &Metrics) {
+pub(super) fn start(core: &Core, told: ApplyProgress, metrics: &Metrics) {
     show(&core.status, metrics);
     let log = core.log.clone();
     metrics.show(
@@ -38,7 +38,6 @@ pub(super) fn start(core: &Core, heard: Arc<LastContact>, told: ApplyProgress, m
     );
     let observer = Observer {
         core: core.clone(),
-        heard,
         leader_changes,
     };
     observer.look();
@@ -64,11 +63,12 @@ async fn bound_log(core: Core, told: ApplyProgress) {
     let library = &core.library;
     loop {
         told.grown.notified().await;
-        if told.wants_snapshot() && library.trigger().snapshot().await.is_err() {
+        if told.volume().wants_snapshot() && library.trigger().snapshot().await.is_err() {
             return;
         }
         // What is in no snapshot stays.
-        if let Some(index) = told.beyond()
+        let beyond = told.volume().beyond();
+        if let Some(index) = beyond
             && library.trigger().purge_log(index.0).await.is_err()
         {
             return;
@@ -78,46 +78,28 @@ async fn bound_log(core: Core, told: ApplyProgress) {
 
 #[expect(clippy::cast_precision_loss, reason = "figures to be shown")]
 fn show(status: &watch::Sender<Arc<Status>>, metrics: &Metrics) {
-    type Read = fn(&Status) -> u64;
-    let figures: [(&str, &str, Read); 6] = [
-        ("raft_term", "Term that this server is in", |status| {
-            status.term
-        }),
-        (
-            "raft_last_log_index",
-            "Newest position in the log",
-            |status| status.last_log.0,
-        ),
-        (
-            "raft_commit_index",
-            "Position up to which the log is committed",
-            |status| status.committed.0,
-        ),
-        (
-            "raft_applied_index",
-            "Position up to which the log is applied",
-            |status| status.applied.0,
-        ),
-        (
-            "raft_is_leader",
-            "1 while this server leads, else 0",
-            |status| u64::from(status.leads()),
-        ),
-        (
-            "raft_stopped",
-            "1 once Raft has stopped here: no more writes, answers from memory",
-            |status| u64::from(status.role == Role::Stopped),
-        ),
-    ];
-    for (name, help, read) in figures {
+    let show = |name, help, read: fn(&Status) -> u64| {
         let status = status.subscribe();
         metrics.show(name, help, move || read(&status.borrow()) as f64);
-    }
+    };
+    let help = "Term that this server is in";
+    show("raft_term", help, |status| status.term);
+    let help = "Newest position in the log";
+    show("raft_last_log_index", help, |status| status.last_log.0);
+    let help = "Position up to which the log is committed";
+    show("raft_commit_index", help, |status| status.committed.0);
+    let help = "Position up to which the log is applied";
+    show("raft_applied_index", help, |status| status.applied.0);
+    let help = "1 while this server leads, else 0";
+    show("raft_is_leader", help, |status| u64::from(status.leads()));
+    let help = "1 once Raft has stopped here: no more writes, answers from memory";
+    show("raft_stopped", help, |status| {
+        u64::from(status.role == Role::Stopped)
+    });
 }
 
 struct Observer {
     core: Core,
-    heard: Arc<LastContact>,
     leader_changes: Counter,
 }
 
@@ -178,22 +160,15 @@ impl Observer {
 
     fn status(&self, metrics: &RaftMetrics<Types>) -> Status {
         let membership = metrics.membership_config.membership();
-        let mut voters: Vec<_> = membership.voter_ids().collect();
-        voters.sort_unstable();
-        let server = |(id, peer): (&_, &super::super::Peer)| Server {
-            id: *id,
-            peer: peer.clone(),
-            voter: voters.binary_search(id).is_ok(),
-        };
-        let servers: Vec<_> = membership.nodes().map(server).collect();
+        let servers = Server::all_of(membership);
         let now = clock::now();
         let acked = metrics.last_quorum_acked.map(|acked| acked.elapsed());
         let acked = acked.and_then(|ago| now.checked_sub(ago));
-        let alone = voters == [self.core.id];
+        let alone = membership.voter_ids().eq([self.core.id]);
         let heard = match metrics.state {
             ServerState::Leader if alone => Some(now),
             ServerState::Leader => acked,
-            _ => self.heard.last(),
+            _ => *lock(&self.core.heard),
         };
         let within = |limit: Duration| heard.is_some_and(|then| now < then + limit);
         let (role, leader) = match metrics.state {

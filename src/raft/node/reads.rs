@@ -11,9 +11,10 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use crate::raft::FreshError;
+use crate::raft::core::{Core, Destination};
 use crate::types::{Consistency, Index};
 
-use super::{Core, Destination, Node};
+use super::Node;
 use crate::clock;
 use crate::raft::status::Role;
 

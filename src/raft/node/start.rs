@@ -4,24 +4,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::network::NetSnapshot;
-use openraft::storage::RaftLogStorage;
 use openraft::{RaftMetrics, RaftNetworkFactory};
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::clock;
 use crate::metrics::Metrics;
+use crate::raft::core::timers::{self, Timers};
+use crate::raft::core::{Core, Library};
 use crate::raft::peer::Asks;
-use crate::raft::proposer::{self, Proposer};
+use crate::raft::proposer;
 use crate::raft::snapshots::Image;
 use crate::raft::state_machine::{ApplyProgress, StateMachine, recover};
 use crate::raft::types::Types;
-use crate::raft::{StartError, Wires};
+use crate::raft::{Raft, StartError, network};
 use crate::store::Writer;
 use crate::task::Tasks;
 
 use super::storage::{Storage, log_error};
-use super::{Core, LastContact, Library, Node, Timers, observe, reads, timers};
+use super::{Node, observe, reads};
 
 /// Longest time for the library to end.
 const END: Duration = Duration::from_secs(5);
@@ -29,37 +30,32 @@ const END: Duration = Duration::from_secs(5);
 /// Longest time for the library to tell what it has read.
 const TELL: Duration = Duration::from_secs(10);
 
-/// What a start hands to those who use the server.
-type NodeHandles = (Arc<Node>, Proposer);
-
-/// All that a start needs.
-struct Parts<N> {
-    storage: Storage,
-    writer: Writer,
-    network: N,
-    asks: Arc<dyn Asks>,
-    cluster: watch::Sender<Option<u128>>,
-    metrics: Metrics,
-    tasks: Tasks,
-    running: CancellationToken,
+/// A network over which openraft can send entries, votes and snapshots.
+pub(in crate::raft) trait Transport:
+    RaftNetworkFactory<Types, Network: NetSnapshot<Types, SnapshotData = Image>>
+{
 }
+
+impl<N: RaftNetworkFactory<Types, Network: NetSnapshot<Types, SnapshotData = Image>>> Transport
+    for N
+{
+}
+
+/// The transport, the client for questions to other servers, and the cluster id that both present.
+type Wires<N> = (N, Arc<dyn Asks>, watch::Sender<Option<u128>>);
 
 /// Starts the server on a thread of its own. Once this returns, what was kept is applied up to
 /// where it was known to be committed.
 ///
 /// # Errors
 /// [`StartError`].
-pub(in crate::raft) async fn start<N>(
+pub(in crate::raft) async fn start(
     storage: Storage,
     writer: Writer,
-    (network, asks, cluster): Wires<N>,
+    wires: Wires<impl Transport>,
     metrics: &Metrics,
     tasks: &Tasks,
-) -> Result<NodeHandles, StartError>
-where
-    N: RaftNetworkFactory<Types>,
-    N::Network: NetSnapshot<Types, SnapshotData = Image>,
-{
+) -> Result<Raft, StartError> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .thread_name("herald-raft-io")
@@ -67,19 +63,16 @@ where
         .build()
         .map_err(StartError::Thread)?;
     let (ready, started) = oneshot::channel();
-    let parts = Parts {
-        storage,
-        writer,
-        network,
-        asks,
-        cluster,
-        metrics: metrics.clone(),
-        tasks: tasks.clone(),
-        running: CancellationToken::new(),
+    let (metrics, own_tasks) = (metrics.clone(), tasks.clone());
+    let life = async move {
+        let opened = open(storage, writer, wires, &metrics, &own_tasks).await;
+        let stopping = own_tasks.stopping();
+        drop((metrics, own_tasks));
+        run(opened, ready, stopping).await;
     };
     tasks
         .spawn_thread("herald-raft", move || {
-            runtime.block_on(run(parts, ready));
+            runtime.block_on(life);
             runtime.shutdown_timeout(END);
         })
         .map_err(StartError::Thread)?;
@@ -87,22 +80,19 @@ where
     started.await.map_err(gone)?
 }
 
-/// The life of the thread.
-async fn run<N>(parts: Parts<N>, ready: oneshot::Sender<Result<NodeHandles, StartError>>)
-where
-    N: RaftNetworkFactory<Types>,
-    N::Network: NetSnapshot<Types, SnapshotData = Image>,
-{
-    let (stopping, running) = (parts.tasks.stopping(), parts.running.clone());
-    let (library, log) = match open(parts).await {
-        Ok(started) => {
-            let (library, log) = (started.0.core.library.clone(), started.0.log.clone());
-            // Nobody waits any more: then the node is dropped here, and all ends below.
-            drop(ready.send(Ok(started)));
-            (library, log)
-        }
-        Err(error) => return drop(ready.send(Err(error))),
+/// Reports the start, and shuts openraft down once the agent stops or the node is dropped.
+async fn run(
+    opened: Result<Raft, StartError>,
+    ready: oneshot::Sender<Result<Raft, StartError>>,
+    stopping: CancellationToken,
+) {
+    let Ok(Raft { node, .. }) = &opened else {
+        return drop(ready.send(opened));
     };
+    let (library, log) = (node.core.library.clone(), node.log.clone());
+    let running = node.running.token().clone();
+    // If the caller has gone, the node is dropped here, which ends the wait below.
+    drop(ready.send(opened));
     tokio::select! {
         () = stopping.cancelled() => {}
         () = running.cancelled() => {}
@@ -113,41 +103,35 @@ where
     log.end();
 }
 
-async fn open<N>(parts: Parts<N>) -> Result<NodeHandles, StartError>
-where
-    N: RaftNetworkFactory<Types>,
-    N::Network: NetSnapshot<Types, SnapshotData = Image>,
-{
-    let tasks = &parts.tasks;
+async fn open(
+    storage: Storage,
+    writer: Writer,
+    (network, asks, cluster): Wires<impl Transport>,
+    metrics: &Metrics,
+    tasks: &Tasks,
+) -> Result<Raft, StartError> {
     let Storage {
         config,
         mut log,
         recall,
         kept,
         loaded,
-    } = parts.storage;
-    let recall = Arc::new(recall);
-    parts.cluster.send_replace(log.cluster());
-    let state = log.get_log_state().await.map_err(log_error)?;
-    let recovered = recover(parts.writer, loaded, &mut log).await;
-    let recovered = recovered.map_err(log_error)?;
-    let told = ApplyProgress::new(&parts.metrics);
-    let machine = StateMachine::start(recovered, kept.clone(), told.clone(), tasks);
+    } = storage;
+    cluster.send_replace(log.cluster());
+    let last = log.last();
+    let recovered = recover(writer, loaded, &mut log).await;
+    let (writer, position) = recovered.map_err(log_error)?;
+    let told = ApplyProgress::new(metrics);
+    let machine = StateMachine::start(writer, position, kept.clone(), told.clone(), tasks);
     let machine = machine.map_err(StartError::Thread)?;
     let library_config = timers::config(config.multiplier, config.compaction).validate();
     let library_config = Arc::new(library_config.map_err(log_error)?);
-    let library = Library::new(
-        config.id,
-        library_config,
-        parts.network,
-        log.clone(),
-        machine,
-    );
+    let library = Library::new(config.id, library_config, network, log.clone(), machine);
     let library = library.await.map_err(log_error)?;
     library.runtime_config().elect(recall.is_whole());
     // It tells what it has read of the log only once it runs: whoever asks who the servers are, as
     // soon as this one has started, must not hear of none.
-    if let Some(last) = state.last_log_id {
+    if let Some(last) = last {
         let wait = library.wait(Some(TELL));
         let told = |metrics: &RaftMetrics<Types>| metrics.last_log_index >= Some(last.index);
         let told = wait.metrics(told, "what was kept is told");
@@ -157,7 +141,7 @@ where
     let core = Core {
         id: config.id,
         library,
-        asks: parts.asks,
+        asks,
         status: watch::channel(Arc::default()).0,
         applied: told.applied.clone(),
         timers,
@@ -165,11 +149,11 @@ where
         deadline: config.bounds.deadline,
         leaving: Arc::default(),
         log: log.condition(),
-        recall,
+        recall: Arc::new(recall),
+        heard: Arc::default(),
     };
-    let heard = Arc::<LastContact>::default();
-    observe::start(&core, Arc::clone(&heard), told, &parts.metrics);
-    let (proposer, porter) = proposer::start(&config.bounds, core.clone(), &parts.metrics);
+    observe::start(&core, told, metrics);
+    let (proposer, porter) = proposer::start(&config.bounds, core.clone(), metrics);
     // Whoever was a part of a cluster may have promised a leader, just before it ended, to vote for
     // nobody else during the lease.
     let promised = log.has_promised();
@@ -178,14 +162,19 @@ where
         core,
         porter,
         log,
-        cluster: parts.cluster,
+        cluster,
         peer: config.peer.clone(),
         kept,
-        heard,
         runtime: tokio::runtime::Handle::current(),
         changing: Arc::default(),
         votes_from: promised.then(|| clock::now() + timers.lease),
-        _running: parts.running.drop_guard(),
+        running: CancellationToken::new().drop_guard(),
     };
-    Ok((Arc::new(node), proposer))
+    let node = Arc::new(node);
+    Ok(Raft {
+        status: node.core.status.subscribe(),
+        handler: network::handler(config.id, Arc::<Node>::clone(&node), metrics, tasks),
+        node,
+        proposer,
+    })
 }

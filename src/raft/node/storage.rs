@@ -5,30 +5,22 @@ use std::path::Path;
 use openraft::storage::RaftLogStorage;
 
 use crate::clock;
-use crate::raft::StartError;
+use crate::raft::core::recall::Recall;
 use crate::raft::log_store::{Claim, LogStore, remedy};
 use crate::raft::snapshots::{Kept, LoadedSnapshot};
-use crate::raft::types::ServerId;
+use crate::raft::{Config, StartError};
 use crate::task::Tasks;
-use crate::tls::Tls;
-
-use super::Config;
-use super::recall::Recall;
 
 /// The log and the newest snapshot of a server that has not started yet. Nobody else can open them
 /// meanwhile.
+#[derive(derive_more::Debug)]
+#[debug("Storage {{ .. }}")]
 pub struct Storage {
-    pub(super) config: Config,
+    pub(in crate::raft) config: Config,
     pub(super) log: LogStore,
     pub(super) recall: Recall,
     pub(super) kept: Kept,
     pub(super) loaded: Option<LoadedSnapshot>,
-}
-
-impl std::fmt::Debug for Storage {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("Storage").finish_non_exhaustive()
-    }
 }
 
 impl Storage {
@@ -54,16 +46,6 @@ impl Storage {
             kept,
             loaded,
         })
-    }
-
-    /// Whose it is.
-    pub(in crate::raft) fn id(&self) -> ServerId {
-        self.config.id
-    }
-
-    /// How other servers are called.
-    pub(in crate::raft) fn tls(&self) -> Option<Tls> {
-        self.config.tls.clone()
     }
 }
 
@@ -94,11 +76,7 @@ async fn own(log: &LogStore, config: &Config) -> Result<(), StartError> {
         Some(owner) if owner != config.id => Err(StartError::Log(format!(
             "the log in {} is that of server {owner}, and this one is {}: start it with its id \
              (node-id), or move the directory away: it then begins anew",
-            config
-                .directory
-                .as_deref()
-                .unwrap_or(Path::new("memory"))
-                .display(),
+            directory(config).display(),
             config.id,
         ))),
         Some(_) => Ok(()),
@@ -112,11 +90,15 @@ pub(super) fn log_error(error: impl std::fmt::Display) -> StartError {
 
 /// The log begins behind what the snapshots hold.
 fn gap(config: &Config) -> String {
-    let directory = config.directory.as_deref().unwrap_or(Path::new("memory"));
+    let directory = directory(config);
     format!(
         "the log in {} begins later than its newest readable snapshot ends, so what is between \
          them is lost here; {}",
         directory.display(),
         remedy(directory)
     )
+}
+
+fn directory(config: &Config) -> &Path {
+    config.directory.as_deref().unwrap_or(Path::new("memory"))
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prometheus_client::metrics::counter::Counter;
+use smart_default::SmartDefault;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
@@ -17,7 +18,8 @@ use crate::metrics::Metrics;
 use crate::store::{Command, Outcome, stored};
 use crate::types::RequestContext;
 
-use super::node::{Core, SubmitError};
+use super::core::{Core, SubmitError};
+use super::error::ProposeError;
 use sender::Sender;
 
 /// Batches of other servers that may wait; further ones wait before that.
@@ -28,60 +30,18 @@ const BROUGHT_MAX: usize = 64;
 pub(super) const COMMAND_OCTETS_MAX: usize = 4 << 20;
 
 /// Bounds of the queue of commands.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, SmartDefault)]
 pub struct Bounds {
     /// Commands that may wait; further ones are refused at once. Default 4,096.
+    #[default(4_096)]
     pub queue_length_max: usize,
     /// Commands of one server that are given to the leader together. Default 512; the leader adds
     /// what another server has brought.
+    #[default(512)]
     pub batch_length_max: usize,
     /// Longest wait for an outcome where the request names no deadline. Default 10 s.
+    #[default(Duration::from_secs(10))]
     pub deadline: Duration,
-}
-
-impl Default for Bounds {
-    fn default() -> Self {
-        Self {
-            queue_length_max: 4_096,
-            batch_length_max: 512,
-            deadline: Duration::from_secs(10),
-        }
-    }
-}
-
-/// Why a command has no outcome.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ProposeError {
-    /// The queue is full. Nothing changed; safe to retry after a pause.
-    #[error("too many writes are waiting, at most {limit} may")]
-    Busy {
-        /// Commands that may wait.
-        limit: usize,
-    },
-    /// Not applied in time. It may still be applied; registrations may be repeated safely.
-    #[error("write may have been stored, but has no outcome (waited at most {limit:?})")]
-    Deadline {
-        /// Longest wait.
-        limit: Duration,
-    },
-    /// Nobody orders commands: there is no leader, the agent stops, or this server has stopped
-    /// writing. Nothing changed.
-    #[error("No cluster leader")]
-    NoLeader,
-    /// The disk of this server is full: it can neither store anything nor follow a leader. Nothing
-    /// changed; safe to retry, at another server at once. Begins with the text by which client agents
-    /// know that.
-    #[error("No cluster leader: no room for writes on the disk of this server")]
-    NoRoom,
-    /// Its operations are too many, or too long, for one entry of the log. Nothing changed; the same
-    /// command fails again.
-    #[error("write has {octets} octets, at most {limit} are taken at once")]
-    TooLarge {
-        /// Octets of the command in its stored form.
-        octets: usize,
-        /// Octets that are taken.
-        limit: usize,
-    },
 }
 
 /// Queues commands. Clones share the queue.

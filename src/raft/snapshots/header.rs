@@ -5,10 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
 
-use openraft::alias::{CommittedLeaderIdOf, LogIdOf, SnapshotMetaOf, StoredMembershipOf};
-use openraft::{Membership, StoredMembership};
+use openraft::Membership;
+use openraft::alias::CommittedLeaderIdOf;
 
-use crate::raft::types::{Peer, ServerId, Types};
+use crate::raft::types::{LogId, Peer, ServerId, SnapshotMeta, StoredMembership, Types};
 
 const MAGIC: [u8; 8] = *b"hrldsnap";
 const FORMAT: u16 = 1;
@@ -30,7 +30,7 @@ pub(in crate::raft) enum HeaderError {
 }
 
 /// Writes the head.
-pub(in crate::raft) fn write(meta: &SnapshotMetaOf<Types>, out: &mut impl Write) -> io::Result<()> {
+pub(in crate::raft) fn write(meta: &SnapshotMeta, out: &mut impl Write) -> io::Result<()> {
     let mut body = Vec::new();
     put_log_id(&mut body, meta.last_log_id.as_ref());
     put_membership(&mut body, &meta.last_membership)?;
@@ -48,7 +48,7 @@ pub(in crate::raft) fn write(meta: &SnapshotMetaOf<Types>, out: &mut impl Write)
 }
 
 /// Reads the head; what follows is the catalog's.
-pub(in crate::raft) fn read(input: &mut impl Read) -> Result<SnapshotMetaOf<Types>, HeaderError> {
+pub(in crate::raft) fn read(input: &mut impl Read) -> Result<SnapshotMeta, HeaderError> {
     let mut start = [0; 14];
     input.read_exact(&mut start)?;
     let mut fields = Fields(&start);
@@ -73,20 +73,14 @@ pub(in crate::raft) fn read(input: &mut impl Read) -> Result<SnapshotMetaOf<Type
     if u32::from_le_bytes(checksum) != crc32c::crc32c_append(crc32c::crc32c(&start), &body) {
         return Err(HeaderError::Damaged("the checksum does not match"));
     }
-    decode(&body)
-}
-
-fn decode(body: &[u8]) -> Result<SnapshotMetaOf<Types>, HeaderError> {
-    let mut fields = Fields(body);
-    let last_log_id = fields.log_id()?;
-    let last_membership = fields.membership()?;
-    Ok(SnapshotMetaOf::<Types> {
-        last_log_id,
-        last_membership,
+    let mut fields = Fields(&body);
+    Ok(SnapshotMeta {
+        last_log_id: fields.log_id()?,
+        last_membership: fields.membership()?,
     })
 }
 
-fn put_log_id(out: &mut Vec<u8>, id: Option<&LogIdOf<Types>>) {
+fn put_log_id(out: &mut Vec<u8>, id: Option<&LogId>) {
     let Some(id) = id else {
         out.push(0);
         return;
@@ -97,7 +91,7 @@ fn put_log_id(out: &mut Vec<u8>, id: Option<&LogIdOf<Types>>) {
     out.extend_from_slice(&id.index.to_le_bytes());
 }
 
-fn put_membership(out: &mut Vec<u8>, stored: &StoredMembershipOf<Types>) -> io::Result<()> {
+fn put_membership(out: &mut Vec<u8>, stored: &StoredMembership) -> io::Result<()> {
     put_log_id(out, stored.log_id().as_ref());
     let membership = stored.membership();
     put_count(out, membership.get_joint_config().len())?;
@@ -155,7 +149,7 @@ impl Fields<'_> {
         std::str::from_utf8(text).map_err(|_| HeaderError::Damaged("a text is none"))
     }
 
-    fn log_id(&mut self) -> Result<Option<LogIdOf<Types>>, HeaderError> {
+    fn log_id(&mut self) -> Result<Option<LogId>, HeaderError> {
         let [present] = self.take()?;
         if present == 0 {
             return Ok(None);
@@ -165,10 +159,10 @@ impl Fields<'_> {
             node_id: self.server()?,
         };
         let index = u64::from_le_bytes(self.take()?);
-        Ok(Some(LogIdOf::<Types>::new(leader, index)))
+        Ok(Some(LogId::new(leader, index)))
     }
 
-    fn membership(&mut self) -> Result<StoredMembershipOf<Types>, HeaderError> {
+    fn membership(&mut self) -> Result<StoredMembership, HeaderError> {
         let log_id = self.log_id()?;
         let mut configs = Vec::new();
         for _ in 0..self.u16()? {
@@ -199,7 +193,7 @@ impl Fields<'_> {
 pub(in crate::raft) mod tests {
     use super::*;
 
-    pub(in crate::raft) fn meta(index: u64) -> SnapshotMetaOf<Types> {
+    pub(in crate::raft) fn meta(index: u64) -> SnapshotMeta {
         let leader = CommittedLeaderIdOf::<Types> {
             term: 3,
             node_id: ServerId(7),
@@ -217,16 +211,16 @@ pub(in crate::raft) mod tests {
             BTreeSet::from([ServerId(7), ServerId(8)]),
             BTreeSet::from([ServerId(7)]),
         ];
-        SnapshotMetaOf::<Types> {
-            last_log_id: Some(LogIdOf::<Types>::new(leader, index)),
+        SnapshotMeta {
+            last_log_id: Some(LogId::new(leader, index)),
             last_membership: StoredMembership::new(
-                Some(LogIdOf::<Types>::new(leader, 5)),
+                Some(LogId::new(leader, 5)),
                 Membership::new(configs, peers).unwrap(),
             ),
         }
     }
 
-    fn written(meta: &SnapshotMetaOf<Types>) -> Vec<u8> {
+    fn written(meta: &SnapshotMeta) -> Vec<u8> {
         let mut octets = Vec::new();
         write(meta, &mut octets).unwrap();
         octets
@@ -234,7 +228,7 @@ pub(in crate::raft) mod tests {
 
     #[test]
     fn a_head_is_read_as_it_was_written() {
-        let empty = SnapshotMetaOf::<Types>::default();
+        let empty = SnapshotMeta::default();
         for meta in [meta(9), empty] {
             assert_eq!(read(&mut written(&meta).as_slice()).unwrap(), meta);
         }

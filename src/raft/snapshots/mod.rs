@@ -16,12 +16,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use openraft::alias::SnapshotMetaOf;
 
 use crate::store;
 use crate::store::State;
 
-use super::types::Types;
+use super::types::SnapshotMeta;
 
 pub(super) use kept::{Kept, LoadedSnapshot};
 
@@ -79,7 +78,7 @@ impl Image {
     ///
     /// # Errors
     /// [`ImageError`].
-    pub(super) fn head(&self) -> Result<SnapshotMetaOf<Types>, ImageError> {
+    pub(super) fn head(&self) -> Result<SnapshotMeta, ImageError> {
         Ok(header::read(&mut io::BufReader::new(self.open()?))?)
     }
 
@@ -87,7 +86,7 @@ impl Image {
     ///
     /// # Errors
     /// [`ImageError`].
-    pub(super) fn read(&self) -> Result<(SnapshotMetaOf<Types>, State), ImageError> {
+    pub(super) fn read(&self) -> Result<(SnapshotMeta, State), ImageError> {
         let mut input = io::BufReader::with_capacity(1 << 18, self.open()?);
         let meta = header::read(&mut input)?;
         let state = store::snapshot::read(&mut input);
@@ -218,11 +217,7 @@ impl PartialSnapshot {
 ///
 /// # Errors
 /// The disk is full, or fails.
-pub(super) fn write(
-    meta: &SnapshotMetaOf<Types>,
-    state: &State,
-    out: PartialSnapshot,
-) -> io::Result<Image> {
+pub(super) fn write(meta: &SnapshotMeta, state: &State, out: PartialSnapshot) -> io::Result<Image> {
     let mut out = io::BufWriter::with_capacity(1 << 18, out);
     header::write(meta, &mut out)?;
     store::snapshot::write(state, &mut out)?;

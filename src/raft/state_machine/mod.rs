@@ -16,11 +16,11 @@ mod volume;
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt};
-use openraft::alias::{LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf};
+use openraft::alias::SnapshotOf;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, RaftSnapshotBuilder};
 use prometheus_client::metrics::counter::Counter;
@@ -29,17 +29,19 @@ use tokio::sync::{Notify, watch};
 
 use crate::clock;
 use crate::metrics::Metrics;
-use crate::store::State;
+use crate::store::{State, Writer};
 use crate::task::Tasks;
 use crate::types::Index;
 
+use super::lock;
 use super::log_store::is_full;
 use super::snapshots::{Image, Kept, LoadedSnapshot, write};
-use super::types::{Reply, Types};
+use super::types::{LogId, Reply, SnapshotMeta, StoredMembership, Types};
+use recovery::Position;
 use thread::{ApplyThread, CommittedEntry};
 use volume::Volume;
 
-pub(super) use recovery::{RecoveredState, recover};
+pub(super) use recovery::recover;
 
 /// Entries that are applied and published together, at most.
 const BATCH_LENGTH_MAX: usize = 512;
@@ -94,23 +96,11 @@ impl ApplyProgress {
             ),
         }
     }
-}
 
-impl ApplyProgress {
-    /// Whether so much was applied since the last snapshot that another one is due. Asked again and
-    /// again: the library does not listen while it makes one.
-    pub(super) fn wants_snapshot(&self) -> bool {
-        self.volume().wants_snapshot()
-    }
-
-    /// Up to where the log is longer, in octets, than it is to be behind a snapshot.
-    pub(super) fn beyond(&self) -> Option<Index> {
-        self.volume().beyond()
-    }
-
-    /// A panic elsewhere does not make the figures useless.
-    fn volume(&self) -> MutexGuard<'_, Volume> {
-        self.volume.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Gives the octets applied so far. Ask again at each growth: openraft ignores a request for a
+    /// snapshot while it makes one.
+    pub(super) fn volume(&self) -> MutexGuard<'_, Volume> {
+        lock(&self.volume)
     }
 }
 
@@ -120,8 +110,8 @@ pub(super) struct StateMachine {
     thread: ApplyThread,
     kept: Kept,
     told: ApplyProgress,
-    applied: Option<LogIdOf<Types>>,
-    membership: StoredMembershipOf<Types>,
+    applied: Option<LogId>,
+    membership: StoredMembership,
 }
 
 impl StateMachine {
@@ -130,40 +120,29 @@ impl StateMachine {
     /// # Errors
     /// The system refuses a thread.
     pub(super) fn start(
-        recovered: RecoveredState,
+        writer: Writer,
+        position: Position,
         kept: Kept,
         told: ApplyProgress,
         tasks: &Tasks,
     ) -> io::Result<Self> {
-        let RecoveredState { writer, position } = recovered;
         let thread = ApplyThread::start(writer, told.clone(), tasks)?;
-        let machine = Self {
+        told.applied.send_replace(index_of(position.applied));
+        told.commands.inc_by(position.commands);
+        *told.volume() = position.volume;
+        told.grown.notify_one();
+        Ok(Self {
             thread,
             kept,
             told,
             applied: position.applied,
             membership: position.membership,
-        };
-        let index = Index(position.applied.map_or(0, |id| id.index));
-        machine.told.applied.send_replace(index);
-        machine.told.commands.inc_by(position.commands);
-        *machine.told.volume() = position.volume;
-        machine.told.grown.notify_one();
-        Ok(machine)
-    }
-
-    async fn take(&mut self, meta: &SnapshotMetaOf<Types>, state: State) -> io::Result<()> {
-        let index = Index(meta.last_log_id.map_or(0, |id| id.index));
-        self.thread.install(index, state).await?;
-        self.applied = meta.last_log_id;
-        self.membership = meta.last_membership.clone();
-        self.told.volume().begin_snapshot();
-        Ok(())
+        })
     }
 
     async fn apply_batch(
         &mut self,
-        batch: Vec<Result<EntryResponder<Types>, io::Error>>,
+        batch: Vec<io::Result<EntryResponder<Types>>>,
     ) -> io::Result<()> {
         let mut committed = Vec::with_capacity(batch.len());
         let mut responders = Vec::with_capacity(batch.len());
@@ -173,10 +152,7 @@ impl StateMachine {
             let command = match entry.payload {
                 EntryPayload::Blank => None,
                 EntryPayload::Membership(changed) => {
-                    membership = Some(StoredMembershipOf::<Types>::new(
-                        Some(entry.log_id),
-                        changed,
-                    ));
+                    membership = Some(StoredMembership::new(Some(entry.log_id), changed));
                     None
                 }
                 EntryPayload::Normal(proposal) => {
@@ -199,15 +175,10 @@ impl StateMachine {
                 responder.send(Reply(outcome));
             }
         }
-        self.count(octets);
-        Ok(())
-    }
-
-    fn count(&self, octets: u64) {
-        let index = Index(self.applied.map_or(0, |id| id.index));
-        if self.told.volume().add(index, octets) {
+        if self.told.volume().add(index_of(last), octets) {
             self.told.grown.notify_one();
         }
+        Ok(())
     }
 }
 
@@ -215,15 +186,13 @@ impl RaftStateMachine<Types> for StateMachine {
     type SnapshotData = Image;
     type SnapshotBuilder = Builder;
 
-    async fn applied_state(
-        &mut self,
-    ) -> Result<(Option<LogIdOf<Types>>, StoredMembershipOf<Types>), io::Error> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         Ok((self.applied, self.membership.clone()))
     }
 
-    async fn apply<S>(&mut self, entries: S) -> Result<(), io::Error>
+    async fn apply<S>(&mut self, entries: S) -> io::Result<()>
     where
-        S: Stream<Item = Result<EntryResponder<Types>, io::Error>> + Unpin + Send,
+        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + Send,
     {
         let mut batches = entries.ready_chunks(BATCH_LENGTH_MAX);
         while let Some(batch) = batches.next().await {
@@ -234,7 +203,7 @@ impl RaftStateMachine<Types> for StateMachine {
 
     async fn get_snapshot_builder(&mut self) -> Builder {
         Builder {
-            meta: SnapshotMetaOf::<Types> {
+            meta: SnapshotMeta {
                 last_log_id: self.applied,
                 last_membership: self.membership.clone(),
             },
@@ -245,11 +214,7 @@ impl RaftStateMachine<Types> for StateMachine {
         }
     }
 
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMetaOf<Types>,
-        snapshot: Image,
-    ) -> Result<(), io::Error> {
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Image) -> io::Result<()> {
         let (kept, expected) = (self.kept.clone(), meta.clone());
         let image = snapshot.clone();
         let load = move || {
@@ -265,12 +230,15 @@ impl RaftStateMachine<Types> for StateMachine {
         let (read, state) = tokio::task::spawn_blocking(load).await??;
         let kept = self.kept.clone();
         with_room(Arc::new(move || kept.keep(&read, snapshot.clone()))).await?;
-        self.take(meta, state).await
+        let index = index_of(meta.last_log_id);
+        self.thread.install(index, state).await?;
+        self.applied = meta.last_log_id;
+        self.membership = meta.last_membership.clone();
+        self.told.volume().begin_snapshot();
+        Ok(())
     }
 
-    async fn get_current_snapshot(
-        &mut self,
-    ) -> Result<Option<SnapshotOf<Types, Image>>, io::Error> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf<Types, Image>>> {
         let newest = self.kept.newest();
         Ok(newest.map(|(meta, snapshot)| SnapshotOf::<Types, Image> { meta, snapshot }))
     }
@@ -279,7 +247,7 @@ impl RaftStateMachine<Types> for StateMachine {
 /// Writes the picture of one instant, beside all that goes on.
 #[derive(Debug)]
 pub(super) struct Builder {
-    meta: SnapshotMetaOf<Types>,
+    meta: SnapshotMeta,
     /// `None` if the thread is gone.
     state: Option<Arc<State>>,
     kept: Kept,
@@ -289,7 +257,7 @@ pub(super) struct Builder {
 impl RaftSnapshotBuilder<Types> for Builder {
     type SnapshotData = Image;
 
-    async fn build_snapshot(&mut self) -> Result<SnapshotOf<Types, Image>, io::Error> {
+    async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<Types, Image>> {
         let stopped = || io::Error::other("the thread that applies has ended");
         let state = self.state.take().ok_or_else(stopped)?;
         let (meta, kept, told) = (self.meta.clone(), self.kept.clone(), self.told.clone());
@@ -327,4 +295,8 @@ async fn with_room<T: Send + 'static>(
             done => return done,
         }
     }
+}
+
+fn index_of(id: Option<LogId>) -> Index {
+    Index(id.map_or(0, |id| id.index))
 }

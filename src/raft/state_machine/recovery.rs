@@ -6,14 +6,13 @@
 use std::io;
 
 use openraft::EntryPayload;
-use openraft::alias::{EntryOf, LogIdOf, StoredMembershipOf};
 use openraft::storage::{RaftLogReader, RaftLogStorage};
 use tokio::sync::mpsc;
 
 use crate::clock;
 use crate::raft::log_store::LogStore;
 use crate::raft::snapshots::LoadedSnapshot;
-use crate::raft::types::Types;
+use crate::raft::types::{Entry, LogId, StoredMembership};
 use crate::store::{Command, Corrupt, State, Writer, stored};
 use crate::types::Index;
 
@@ -25,18 +24,11 @@ const PORTIONS_MAX: usize = 4;
 /// Commands with their places in the log.
 type Portion = Vec<(Index, Command)>;
 
-/// What a start has made of snapshot and log.
-#[derive(Debug)]
-pub(in crate::raft) struct RecoveredState {
-    pub(super) writer: Writer,
-    pub(super) position: Position,
-}
-
 /// Where a state machine is in the log.
 #[derive(Debug, Default)]
-pub(super) struct Position {
-    pub(super) applied: Option<LogIdOf<Types>>,
-    pub(super) membership: StoredMembershipOf<Types>,
+pub(in crate::raft) struct Position {
+    pub(super) applied: Option<LogId>,
+    pub(super) membership: StoredMembership,
     /// Commands behind the newest snapshot, and their octets.
     pub(super) commands: u64,
     pub(super) volume: Volume,
@@ -50,7 +42,7 @@ pub(in crate::raft) async fn recover(
     writer: Writer,
     loaded: Option<LoadedSnapshot>,
     log: &mut LogStore,
-) -> io::Result<RecoveredState> {
+) -> io::Result<(Writer, Position)> {
     let mut position = Position::default();
     let mut state = State::default();
     if let Some(loaded) = loaded {
@@ -60,7 +52,7 @@ pub(in crate::raft) async fn recover(
     }
     let committed = log.read_committed().await?;
     if position.applied.max(committed).is_none() {
-        return Ok(RecoveredState { writer, position });
+        return Ok((writer, position));
     }
     let (portions, queue) = mpsc::channel(PORTIONS_MAX);
     let applying = tokio::task::spawn_blocking(move || apply(writer, state, queue));
@@ -68,17 +60,17 @@ pub(in crate::raft) async fn recover(
     drop(portions);
     // Where both fail, the reading did because nobody was left to apply.
     let writer = applying.await.map_err(io::Error::other)??;
-    read.map(|()| RecoveredState { writer, position })
+    read.map(|()| (writer, position))
 }
 
 /// Hands on what is behind `position` up to `committed`, and moves it there.
 async fn read(
     log: &mut LogStore,
-    committed: Option<LogIdOf<Types>>,
+    committed: Option<LogId>,
     position: &mut Position,
     portions: &mpsc::Sender<Portion>,
 ) -> io::Result<()> {
-    let after = |last: Option<LogIdOf<Types>>| last.map_or(0, |last| last.index + 1);
+    let after = |last: Option<LogId>| last.map_or(0, |last| last.index + 1);
     let (mut next, end) = (after(position.applied), after(committed));
     while next < end {
         let entries = log.limited_get_log_entries(next, end).await?;
@@ -99,13 +91,13 @@ async fn read(
 
 impl Position {
     /// Goes on to `entry`. Its command, if it is one.
-    fn step(&mut self, entry: EntryOf<Types>) -> io::Result<Option<(Index, Command)>> {
+    fn step(&mut self, entry: Entry) -> io::Result<Option<(Index, Command)>> {
         let index = Index(entry.log_id.index);
         self.applied = Some(entry.log_id);
         match entry.payload {
             EntryPayload::Blank => Ok(None),
             EntryPayload::Membership(changed) => {
-                self.membership = StoredMembershipOf::<Types>::new(self.applied, changed);
+                self.membership = StoredMembership::new(self.applied, changed);
                 Ok(None)
             }
             EntryPayload::Normal(proposal) => {

@@ -61,10 +61,7 @@ impl ApplyThread {
     /// # Errors
     /// An entry cannot be applied; nothing of the batch is published.
     pub(super) async fn apply(&self, batch: Vec<CommittedEntry>) -> io::Result<Outcomes> {
-        let (sender, answer) = oneshot::channel();
-        let work = Work::Apply(batch, sender);
-        self.work.send(work).await.map_err(ended)?;
-        answer.await.map_err(ended)?
+        self.ask(|answer| Work::Apply(batch, answer)).await?
     }
 
     /// Replaces the whole state by that of position `index`.
@@ -72,17 +69,20 @@ impl ApplyThread {
     /// # Errors
     /// The state is not a later one.
     pub(super) async fn install(&self, index: Index, state: State) -> io::Result<()> {
-        let (sender, answer) = oneshot::channel();
-        let work = Work::Install(index, Box::new(state), sender);
-        self.work.send(work).await.map_err(ended)?;
-        answer.await.map_err(ended)?
+        let state = Box::new(state);
+        self.ask(|answer| Work::Install(index, state, answer))
+            .await?
     }
 
-    /// A picture of what is applied; `None` if the thread has ended.
+    /// Gives the applied state; `None` if the thread has ended.
     pub(super) async fn state(&self) -> Option<Arc<State>> {
+        self.ask(Work::State).await.ok()
+    }
+
+    async fn ask<T>(&self, work: impl FnOnce(oneshot::Sender<T>) -> Work) -> io::Result<T> {
         let (sender, answer) = oneshot::channel();
-        self.work.send(Work::State(sender)).await.ok()?;
-        answer.await.ok()
+        self.work.send(work(sender)).await.map_err(ended)?;
+        answer.await.map_err(ended)
     }
 }
 

@@ -11,7 +11,7 @@ const OCTETS: u64 = 64 << 20;
 
 /// What was applied since this server started.
 #[derive(Debug)]
-pub(super) struct Volume {
+pub(in crate::raft) struct Volume {
     /// Octets that are to be kept, at most, and between two steps.
     kept: u64,
     step: u64,
@@ -62,12 +62,12 @@ impl Volume {
     }
 
     /// Whether so much was applied that another snapshot is due.
-    pub(super) fn wants_snapshot(&self) -> bool {
+    pub(in crate::raft) fn wants_snapshot(&self) -> bool {
         self.total - self.at_snapshot >= self.kept
     }
 
     /// Up to where the log need not be kept for servers that were away for a short time.
-    pub(super) fn beyond(&self) -> Option<Index> {
+    pub(in crate::raft) fn beyond(&self) -> Option<Index> {
         let (index, total) = self.marks.front()?;
         (self.total - total >= self.kept).then_some(*index)
     }

@@ -78,7 +78,7 @@ impl TestServer {
         let (tasks, metrics) = (Tasks::new(), Metrics::new());
         let wires = network.of(config.id);
         let storage = Storage::open(config.clone(), &tasks).await?;
-        let raft = start_with(storage, writer, wires, &metrics, &tasks);
+        let raft = crate::raft::node::start(storage, writer, wires, &metrics, &tasks);
         let raft = raft.await?;
         network.connect(&raft.node);
         Ok(Self {

@@ -313,3 +313,27 @@ async fn what_is_committed_ends_with_the_log() {
         close(log).await;
     }
 }
+
+impl LogStore {
+    fn open_with(
+        directory: Option<&std::path::Path>,
+        recent_max: usize,
+        tasks: &Tasks,
+    ) -> Result<Self, OpenError> {
+        let claim = directory.map(super::Claim::take).transpose()?;
+        Self::open_in(claim, recent_max, tasks)
+    }
+
+    /// What the keeper of snapshots had kept here.
+    fn snapshot_record(&self) -> Option<Bytes> {
+        self.shared().look(|log| log.facts.snapshot.clone())
+    }
+
+    /// Keeps `record` for the keeper of snapshots; returns once that lasts.
+    ///
+    /// # Errors
+    /// The disk fails, or has failed.
+    async fn set_snapshot_record(&self, record: Bytes) -> std::io::Result<()> {
+        self.shared().set(super::Fact::Snapshot(record)).await
+    }
+}

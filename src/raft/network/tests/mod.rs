@@ -9,6 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use openraft::alias::{SnapshotMetaOf, VoteOf};
@@ -26,11 +27,11 @@ use tokio::sync::watch;
 use super::counts::Refusal;
 use super::message::{First, Hello, Purpose, VERSION, Welcome};
 use super::*;
-use crate::raft::peer::{AskError, Introduction, Newest, NodeFailure};
+use crate::raft::peer::Asks as _;
+use crate::raft::peer::{AskError, Introduction, NodeFailure};
 use crate::raft::snapshots::{Image, PartialSnapshot};
-use crate::raft::types::Proposal;
+use crate::raft::types::{Newest, Proposal};
 use crate::raft::{FreshError, ProposeError};
-use crate::rpc::BoxFuture;
 use crate::store::catalog::{Deregistration, Operation};
 use crate::store::{Command, Outcome, stored};
 use crate::types::{Consistency, Index};
@@ -88,102 +89,89 @@ impl Node {
     }
 }
 
+#[async_trait]
 impl Answers for Node {
-    fn append(
+    async fn append(
         &self,
         request: AppendEntriesRequest<Types>,
-    ) -> BoxFuture<'_, Result<AppendEntriesResponse<Types>, NodeFailure>> {
-        Box::pin(async move {
-            if let Some(first) = request.entries.first() {
-                self.appended.lock().unwrap().push(first.log_id.index);
-                self.begun.send_modify(|count| *count += 1);
-                let mut open = self.open.subscribe();
-                drop(open.wait_for(|open| *open).await);
-            }
-            Ok(match request.prev_log_id.map(|id| id.index) {
-                Some(666) => AppendEntriesResponse::Conflict,
-                Some(777) => AppendEntriesResponse::HigherVote(vote(*self.higher.lock().unwrap())),
-                _ => AppendEntriesResponse::Success,
-            })
+    ) -> Result<AppendEntriesResponse<Types>, NodeFailure> {
+        if let Some(first) = request.entries.first() {
+            self.appended.lock().unwrap().push(first.log_id.index);
+            self.begun.send_modify(|count| *count += 1);
+            let mut open = self.open.subscribe();
+            drop(open.wait_for(|open| *open).await);
+        }
+        Ok(match request.prev_log_id.map(|id| id.index) {
+            Some(666) => AppendEntriesResponse::Conflict,
+            Some(777) => AppendEntriesResponse::HigherVote(vote(*self.higher.lock().unwrap())),
+            _ => AppendEntriesResponse::Success,
         })
     }
 
-    fn vote(
+    async fn vote(
         &self,
         request: VoteRequest<Types>,
         before: bool,
-    ) -> BoxFuture<'_, Result<VoteResponse<Types>, NodeFailure>> {
-        Box::pin(async move {
-            Ok(VoteResponse::new(
-                request.vote,
-                request.last_log_id,
-                !before,
-            ))
-        })
+    ) -> Result<VoteResponse<Types>, NodeFailure> {
+        Ok(VoteResponse::new(
+            request.vote,
+            request.last_log_id,
+            !before,
+        ))
     }
 
     fn incoming(&self, _: ServerId) -> Result<PartialSnapshot, NodeFailure> {
         Ok(PartialSnapshot::in_memory())
     }
 
-    fn install(
+    async fn install(
         &self,
         vote: VoteOf<Types>,
         _: SnapshotMetaOf<Types>,
         image: Image,
-    ) -> BoxFuture<'_, Result<SnapshotResponse<Types>, NodeFailure>> {
-        Box::pin(async move {
-            let mut octets = Vec::new();
-            image.open().unwrap().read_to_end(&mut octets).unwrap();
-            *self.installed.lock().unwrap() = Some(octets);
-            Ok(SnapshotResponse::new(vote))
-        })
+    ) -> Result<SnapshotResponse<Types>, NodeFailure> {
+        let mut octets = Vec::new();
+        image.open().unwrap().read_to_end(&mut octets).unwrap();
+        *self.installed.lock().unwrap() = Some(octets);
+        Ok(SnapshotResponse::new(vote))
     }
 
-    fn transfer(
+    async fn transfer(
         &self,
         request: TransferLeaderRequest<Types>,
-    ) -> BoxFuture<'_, Result<TransferLeaderResponse<Types>, NodeFailure>> {
-        Box::pin(async move {
-            if *request.to_node_id() == FOLLOWER {
-                Ok(Ok(()))
-            } else {
-                Err(NodeFailure("not me".to_owned()))
-            }
-        })
+    ) -> Result<TransferLeaderResponse<Types>, NodeFailure> {
+        if *request.to_node_id() == FOLLOWER {
+            Ok(Ok(()))
+        } else {
+            Err(NodeFailure("not me".to_owned()))
+        }
     }
 
-    fn propose(&self, commands: Vec<Bytes>) -> BoxFuture<'_, Vec<Result<Outcome, ProposeError>>> {
-        Box::pin(async move {
-            let result = |command: Bytes| {
-                if command == busy() {
-                    return Err(ProposeError::Busy { limit: 3 });
-                }
-                let index = Index(command.len() as u64);
-                Ok(Outcome::applied(index))
-            };
-            commands.into_iter().map(result).collect()
-        })
+    async fn propose(&self, commands: Vec<Bytes>) -> Vec<Result<Outcome, ProposeError>> {
+        let result = |command: Bytes| {
+            if command == busy() {
+                return Err(ProposeError::Busy { limit: 3 });
+            }
+            let index = Index(command.len() as u64);
+            Ok(Outcome::applied(index))
+        };
+        commands.into_iter().map(result).collect()
     }
 
-    fn read_index(&self, consistency: Consistency) -> BoxFuture<'_, Result<Index, FreshError>> {
-        Box::pin(async move {
-            match consistency {
-                Consistency::Consistent => Err(FreshError::NotReady),
-                _ => Ok(Index(42)),
-            }
-        })
+    async fn read_index(&self, consistency: Consistency) -> Result<Index, FreshError> {
+        match consistency {
+            Consistency::Consistent => Err(FreshError::NotReady),
+            _ => Ok(Index(42)),
+        }
     }
 
     fn cluster(&self) -> Option<u128> {
         *self.cluster.lock().unwrap()
     }
 
-    fn enter(&self, cluster: u128) -> BoxFuture<'_, Result<(), NodeFailure>> {
-        Box::pin(async move {
-            self.cluster.lock().unwrap().get_or_insert(cluster);
-            Ok(())
-        })
+    async fn enter(&self, cluster: u128) -> Result<(), NodeFailure> {
+        self.cluster.lock().unwrap().get_or_insert(cluster);
+        Ok(())
     }
 
     fn is_initialized(&self) -> bool {
@@ -659,4 +647,42 @@ fn outcomes_come_back_and_keep_the_form_that_earlier_releases_know() {
             octets
         );
     }
+}
+
+#[test]
+fn errors_and_consistencies_keep_their_numbers_on_the_wire() {
+    use super::message::{Octets, Request};
+
+    fn octets(value: &impl serde::Serialize) -> Vec<u8> {
+        postcard::to_stdvec(value).unwrap()
+    }
+    let limit = Duration::from_secs(5);
+    assert_eq!(octets(&ProposeError::Busy { limit: 300 }), [0, 0xac, 2]);
+    assert_eq!(octets(&ProposeError::Deadline { limit }), [1, 5, 0]);
+    assert_eq!(octets(&ProposeError::NoLeader), [2]);
+    let too_large = ProposeError::TooLarge {
+        octets: 9,
+        limit: 8,
+    };
+    assert_eq!(octets(&too_large), [3, 9, 8]);
+    assert_eq!(postcard::from_bytes(&[3, 9, 8]), Ok(too_large));
+    assert!(postcard::from_bytes::<ProposeError>(&[4]).is_err());
+    assert_eq!(
+        octets(&[FreshError::NoLeader, FreshError::NotReady]),
+        [0, 1]
+    );
+    let all = [
+        Consistency::Default,
+        Consistency::Consistent,
+        Consistency::Stale,
+    ];
+    assert_eq!(octets(&all.map(Request::ReadIndex)), [8, 0, 8, 1, 8, 2]);
+    assert_eq!(
+        octets(&Request::SnapshotPart(Octets("ab".into()))),
+        b"\x05\x02ab"
+    );
+    assert_eq!(
+        octets(&Request::Propose(vec![Proposal("ab".into())])),
+        b"\x07\x01\x02ab"
+    );
 }

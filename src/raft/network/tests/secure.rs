@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 
 use super::*;
-use crate::rpc::{Call, CallResult, Config, Fault, Handlers, Listener, Service};
+use crate::rpc::{BoxFuture, Call, CallResult, Config, Fault, Handlers, Listener, Service};
 use crate::tls::{Tls, TlsConfig};
 
 const SERVERS: &str = "server.dc1.consul";

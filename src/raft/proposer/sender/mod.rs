@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use super::{Brought, Caller, QueuedCommand};
 use crate::raft::ProposeError;
-use crate::raft::node::{Core, Destination, SubmitError};
+use crate::raft::core::{Core, Destination, SubmitError};
 use crate::raft::peer::AskError;
 use crate::raft::status::Role;
 use crate::raft::types::ServerId;
@@ -191,11 +191,8 @@ async fn send(core: &Core, epoch: u64, batch: Batch) -> OwnOutcomes {
             commands.extend(brought.commands);
         } else {
             // Brought to this server, since it led.
-            drop(
-                brought
-                    .answer
-                    .send(vec![Err(SubmitError::NotLeading); brought.commands.len()]),
-            );
+            let refused = vec![Err(SubmitError::NotLeading); brought.commands.len()];
+            drop(brought.answer.send(refused));
         }
     }
     let count = commands.len();

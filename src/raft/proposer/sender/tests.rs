@@ -1,6 +1,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use async_trait::async_trait;
 use tokio::sync::{oneshot, watch};
 
 use super::*;
@@ -9,7 +10,6 @@ use crate::raft::peer::Asks;
 use crate::raft::proposer::ForwardInbox;
 use crate::raft::status::Status;
 use crate::raft::{self, FreshError, Identity, Raft};
-use crate::rpc::BoxFuture;
 use crate::store::catalog::{Deregistration, Operation};
 use crate::store::{Command, open_server, stored};
 use crate::task::Tasks;
@@ -18,32 +18,33 @@ use crate::types::{Consistency, Index};
 /// Tells who was asked, and how much at once. Nobody ever answers.
 struct Silent(mpsc::Sender<(ServerId, usize)>);
 
+#[async_trait]
 impl Asks for Silent {
-    fn propose(
+    async fn propose(
         &self,
         leader: ServerId,
         _: SocketAddr,
         commands: Vec<Bytes>,
-    ) -> BoxFuture<'_, Result<Vec<Result<Outcome, ProposeError>>, AskError>> {
+    ) -> Result<Vec<Result<Outcome, ProposeError>>, AskError> {
         self.0.try_send((leader, commands.len())).unwrap();
-        Box::pin(std::future::pending())
+        std::future::pending().await
     }
 
-    fn read_index(
+    async fn read_index(
         &self,
         _: ServerId,
         _: SocketAddr,
         _: Consistency,
-    ) -> BoxFuture<'_, Result<Result<Index, FreshError>, AskError>> {
-        Box::pin(std::future::pending())
+    ) -> Result<Result<Index, FreshError>, AskError> {
+        std::future::pending().await
     }
 
-    fn is_in_cluster(&self, _: SocketAddr) -> BoxFuture<'_, std::io::Result<bool>> {
-        Box::pin(std::future::pending())
+    async fn is_in_cluster(&self, _: SocketAddr) -> std::io::Result<bool> {
+        std::future::pending().await
     }
 
-    fn identify(&self, _: ServerId, _: SocketAddr) -> BoxFuture<'_, std::io::Result<Identity>> {
-        Box::pin(std::future::pending())
+    async fn identify(&self, _: ServerId, _: SocketAddr) -> std::io::Result<Identity> {
+        std::future::pending().await
     }
 }
 

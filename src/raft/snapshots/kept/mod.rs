@@ -5,12 +5,11 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
-use openraft::alias::SnapshotMetaOf;
-
+use crate::raft::lock;
 use crate::raft::log_store::room;
-use crate::raft::types::Types;
+use crate::raft::types::SnapshotMeta;
 use crate::store::State;
 
 use super::{Image, ImageError, Partial, PartialSnapshot, Place, To, remove};
@@ -38,7 +37,7 @@ pub(in crate::raft) struct KeptError {
 #[derive(Clone, Debug)]
 pub(in crate::raft) struct Kept(Arc<Shared>);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Shared {
     directory: Option<PathBuf>,
     /// The place of the one that is received.
@@ -52,7 +51,7 @@ struct Shared {
 #[derive(Debug, Default)]
 struct Files {
     /// From oldest to newest.
-    images: Vec<(SnapshotMetaOf<Types>, Image)>,
+    images: Vec<(SnapshotMeta, Image)>,
     /// Replaced, but somebody may send them still.
     replaced: Vec<Arc<PathBuf>>,
 }
@@ -61,7 +60,7 @@ struct Files {
 #[derive(Debug)]
 pub(in crate::raft) struct LoadedSnapshot {
     /// What it is a picture of.
-    pub(in crate::raft) meta: SnapshotMetaOf<Types>,
+    pub(in crate::raft) meta: SnapshotMeta,
     /// The picture.
     pub(in crate::raft) state: State,
 }
@@ -110,10 +109,8 @@ impl Kept {
         }
         let kept = Self(Arc::new(Shared {
             directory,
-            receiving: Mutex::default(),
-            number: AtomicU64::new(0),
             files: Mutex::new(files),
-            checked: Mutex::default(),
+            ..Shared::default()
         }));
         Ok((kept, newest))
     }
@@ -197,7 +194,7 @@ impl Kept {
     /// [`ImageError`]: it is damaged, newer, or another one than `meta` says.
     pub(in crate::raft) fn check(
         &self,
-        meta: &SnapshotMetaOf<Types>,
+        meta: &SnapshotMeta,
         image: &Image,
     ) -> Result<(), ImageError> {
         let (found, state) = image.read()?;
@@ -210,10 +207,7 @@ impl Kept {
     }
 
     /// What [`Kept::check`] has read last, if it is of that position.
-    pub(in crate::raft) fn take_checked(
-        &self,
-        meta: &SnapshotMetaOf<Types>,
-    ) -> Option<LoadedSnapshot> {
+    pub(in crate::raft) fn take_checked(&self, meta: &SnapshotMeta) -> Option<LoadedSnapshot> {
         let checked = lock(&self.0.checked).take();
         checked.filter(|checked| checked.meta == *meta)
     }
@@ -227,11 +221,7 @@ impl Kept {
     ///
     /// # Errors
     /// The disk is full, or fails: then it is not kept.
-    pub(in crate::raft) fn keep(
-        &self,
-        meta: &SnapshotMetaOf<Types>,
-        image: Image,
-    ) -> io::Result<Image> {
+    pub(in crate::raft) fn keep(&self, meta: &SnapshotMeta, image: Image) -> io::Result<Image> {
         let image = match (image, &self.0.directory) {
             (Image::Disk(path), Some(directory)) => {
                 let lasting = directory.join(name(meta));
@@ -241,7 +231,7 @@ impl Kept {
             }
             (image, _) => image,
         };
-        self.files().add(meta.clone(), image.clone());
+        lock(&self.0.files).add(meta.clone(), image.clone());
         Ok(image)
     }
 
@@ -256,22 +246,13 @@ impl Kept {
     }
 
     /// The newest.
-    pub(in crate::raft) fn newest(&self) -> Option<(SnapshotMetaOf<Types>, Image)> {
-        self.files().images.last().cloned()
+    pub(in crate::raft) fn newest(&self) -> Option<(SnapshotMeta, Image)> {
+        lock(&self.0.files).images.last().cloned()
     }
-
-    /// A panic elsewhere does not make the list useless.
-    fn files(&self) -> MutexGuard<'_, Files> {
-        lock(&self.0.files)
-    }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Files {
-    fn add(&mut self, meta: SnapshotMetaOf<Types>, image: Image) {
+    fn add(&mut self, meta: SnapshotMeta, image: Image) {
         // A snapshot of the same position has taken the other's name.
         self.images
             .retain(|(other, _)| other.last_log_id != meta.last_log_id);
@@ -291,7 +272,7 @@ impl Files {
     }
 }
 
-fn name(meta: &SnapshotMetaOf<Types>) -> String {
+fn name(meta: &SnapshotMeta) -> String {
     let id = meta.last_log_id;
     let (term, index) = id.map_or((0, 0), |id| (id.leader_id.term, id.index));
     format!("{term}-{index}.{SUFFIX}")

@@ -46,7 +46,7 @@ impl Timers {
 }
 
 /// The library's configuration.
-pub(super) fn config(multiplier: u8, compaction: Compaction) -> Config {
+pub(in crate::raft) fn config(multiplier: u8, compaction: Compaction) -> Config {
     Config {
         cluster_name: "herald".to_owned(),
         heartbeat_interval: scaled(HEARTBEAT, multiplier),

@@ -12,19 +12,17 @@
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
-use openraft::alias::{LogIdOf, VoteOf};
-use openraft::raft::VoteRequest;
-
-use crate::raft::types::Types;
+use crate::raft::lock;
+use crate::raft::types::{LogId, Vote, VoteRequest};
 
 /// The file that is there while something may be missing.
 const MARKER: &str = "lacking";
 
 /// What is known of it.
 #[derive(Debug)]
-pub(super) struct Recall {
+pub(in crate::raft) struct Recall {
     state: Mutex<State>,
     /// Is there while something may be missing; `None` where the log is in memory.
     marker: Option<PathBuf>,
@@ -35,7 +33,7 @@ enum State {
     /// Nothing is missing.
     Whole,
     /// Something may be; what was committed when a leader was first heard, if one was.
-    Lacking(Option<LogIdOf<Types>>),
+    Lacking(Option<LogId>),
 }
 
 impl Recall {
@@ -43,7 +41,7 @@ impl Recall {
     ///
     /// # Errors
     /// The disk fails.
-    pub(super) fn open(directory: Option<&Path>, fresh: bool) -> io::Result<Self> {
+    pub(in crate::raft) fn open(directory: Option<&Path>, fresh: bool) -> io::Result<Self> {
         let marker = directory.map(|directory| directory.join(MARKER));
         let lacking = match &marker {
             None => fresh,
@@ -66,14 +64,14 @@ impl Recall {
     }
 
     /// Whether nothing is missing.
-    pub(super) fn is_whole(&self) -> bool {
-        *self.state() == State::Whole
+    pub(in crate::raft) fn is_whole(&self) -> bool {
+        *lock(&self.state) == State::Whole
     }
 
     /// Whether the server may vote for this candidate: for the founder of a cluster, in which there
     /// is nothing to forget yet, if it has not heard of any.
-    pub(super) fn may_vote(&self, request: &VoteRequest<Types>) -> bool {
-        match *self.state() {
+    pub(in crate::raft) fn may_vote(&self, request: &VoteRequest) -> bool {
+        match *lock(&self.state) {
             State::Whole => true,
             State::Lacking(None) => request.last_log_id.is_none_or(|last| last.index == 0),
             State::Lacking(Some(_)) => false,
@@ -81,8 +79,8 @@ impl Recall {
     }
 
     /// From now on it is a part of a cluster from its beginning; lasts once this returns.
-    pub(super) fn begin(&self) {
-        let mut state = self.state();
+    pub(in crate::raft) fn begin(&self) {
+        let mut state = lock(&self.state);
         if *state != State::Whole {
             *state = State::Whole;
             self.unmark();
@@ -91,13 +89,13 @@ impl Recall {
 
     /// A leader has said what is committed, and this is what is known here to be so. Whether nothing
     /// is missing from now on, and was before.
-    pub(super) fn hear(
+    pub(in crate::raft) fn hear(
         &self,
-        vote: &VoteOf<Types>,
-        committed: Option<LogIdOf<Types>>,
-        here: Option<LogIdOf<Types>>,
+        vote: &Vote,
+        committed: Option<LogId>,
+        here: Option<LogId>,
     ) -> bool {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         let State::Lacking(wanted) = &mut *state else {
             return false;
         };
@@ -118,11 +116,6 @@ impl Recall {
         if let Err(error) = fs::remove_file(marker).and_then(|()| sync_names(marker)) {
             tracing::warn!("{} stays for now: {error}", marker.display());
         }
-    }
-
-    /// A panic elsewhere leaves nothing half done.
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -153,21 +146,22 @@ mod tests {
     use super::*;
     use crate::raft::tests::Directory;
     use crate::raft::types::ServerId;
+    use crate::raft::types::Types;
 
     const LEADER: ServerId = ServerId(1);
 
-    fn at(term: u64, index: u64) -> LogIdOf<Types> {
+    fn at(term: u64, index: u64) -> LogId {
         log_id::<Types>(term, LEADER, index)
     }
 
-    fn votes_for(recall: &Recall, last: LogIdOf<Types>) -> bool {
-        let vote = VoteOf::<Types>::new(3, LEADER);
+    fn votes_for(recall: &Recall, last: LogId) -> bool {
+        let vote = Vote::new(3, LEADER);
         recall.may_vote(&VoteRequest::new(vote, Some(last)))
     }
 
     /// The leader of the second term says what is committed, and this is known here to be so.
-    fn hears(recall: &Recall, committed: LogIdOf<Types>, here: LogIdOf<Types>) -> bool {
-        let leads = VoteOf::<Types>::new_committed(2, LEADER);
+    fn hears(recall: &Recall, committed: LogId, here: LogId) -> bool {
+        let leads = Vote::new_committed(2, LEADER);
         recall.hear(&leads, Some(committed), Some(here))
     }
 

@@ -12,55 +12,35 @@ use openraft::impls::leader_id_adv::LeaderId;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 
-use crate::clock;
-use crate::raft::types::{Proposal, ServerId, Types};
-use crate::task::Tasks;
+use herald::clock;
+use herald::raft::LogStore;
+use herald::raft::types::{Proposal, ServerId, Types};
+use herald::task::Tasks;
 
-use super::disk::FILE;
-use super::{LogStore, OpenError};
+const FILE: &str = "log.redb";
 
-/// What is appended.
+/// The entries to append.
 #[derive(Clone, Copy, Debug)]
-pub struct Load {
+pub(crate) struct Load {
     /// Entries, one append each.
-    pub entries: u64,
+    pub(crate) entries: u64,
     /// Appends that are not acknowledged yet, at most.
-    pub in_flight: usize,
+    pub(crate) in_flight: usize,
     /// Octets of each command.
-    pub octets: usize,
+    pub(crate) octets: usize,
     /// Entries that are kept; older ones are purged as it goes on.
-    pub kept: u64,
-}
-
-/// Why a load cannot be carried out.
-#[derive(Debug, thiserror::Error)]
-pub enum LoadError {
-    /// The log does not open.
-    #[error("{0}")]
-    Open(String),
-    /// The disk failed.
-    #[error(transparent)]
-    Io(#[from] io::Error),
-}
-
-impl From<OpenError> for LoadError {
-    fn from(error: OpenError) -> Self {
-        Self::Open(error.to_string())
-    }
+    pub(crate) kept: u64,
 }
 
 /// Appends to a new log in `directory`, or in memory, until everything is acknowledged. How long
 /// that took, without what opening and closing take. The file is then copied to `image`, as it would
 /// be after a kill.
-///
-/// # Errors
-/// [`LoadError`].
-pub async fn run(
+pub(crate) async fn run(
     directory: Option<&Path>,
     image: Option<&Path>,
     load: Load,
     tasks: &Tasks,
-) -> Result<Duration, LoadError> {
+) -> anyhow::Result<Duration> {
     let mut log = LogStore::open(directory, tasks)?;
     let octets = Bytes::from(vec![7; load.octets]);
     let mut acknowledgements = VecDeque::new();
@@ -89,33 +69,25 @@ pub async fn run(
         fs::create_dir_all(image)?;
         fs::copy(directory.join(FILE), image.join(FILE))?;
     }
-    close(log).await;
+    close(log, tasks).await;
     Ok(took)
 }
 
 /// Opens the log in `directory` and closes it. How many entries it has, and how long the opening
 /// took.
-///
-/// # Errors
-/// [`LoadError`].
-pub async fn open(directory: &Path, tasks: &Tasks) -> Result<(usize, Duration), LoadError> {
+pub(crate) async fn open(directory: &Path, tasks: &Tasks) -> anyhow::Result<(usize, Duration)> {
     let start = clock::monotonic();
     let mut log = LogStore::open(Some(directory), tasks)?;
     let took = start.elapsed();
     let entries = log.try_get_log_entries(..).await?;
-    close(log).await;
+    close(log, tasks).await;
     Ok((entries.len(), took))
 }
 
-async fn close(log: LogStore) {
-    let on_disk = log.shared().is_on_disk();
-    let mut condition = log.condition();
+/// Waits until the file is closed.
+async fn close(log: LogStore, tasks: &Tasks) {
     drop(log);
-    if on_disk {
-        // Who would tell cannot go without doing so.
-        let closed = condition.wait_for(|now| *now != super::Condition::Open);
-        drop(closed.await);
-    }
+    tasks.stop(Duration::from_secs(60)).await;
 }
 
 fn position(index: u64) -> LogIdOf<Types> {

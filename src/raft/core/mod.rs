@@ -1,0 +1,143 @@
+//! The running openraft instance, with the state that writes and reads share.
+
+pub(super) mod recall;
+pub(super) mod timers;
+
+use std::net::SocketAddr;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::StreamExt;
+use itertools::Itertools as _;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::ClientWriteError;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+
+use self::timers::Timers;
+use crate::store::Outcome;
+use crate::types::Index;
+
+use super::log_store::Condition;
+use super::peer::Asks;
+use super::state_machine::StateMachine;
+use super::status::Status;
+use super::types::{Proposal, ServerId, Types};
+
+/// The library, with this program's state machine.
+pub(super) type Library = openraft::Raft<Types, StateMachine>;
+
+/// Why a command that was given to a server has no outcome.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SubmitError {
+    /// That server does not lead: nothing was done, and nothing will be.
+    NotLeading,
+    /// It may be applied or not.
+    Unknown,
+    /// This server has stopped: nothing was done.
+    Stopped,
+    /// This server leads, but its disk is full: nothing was done.
+    NoRoom,
+}
+
+/// What commands and reads need of this server.
+#[derive(Clone)]
+pub(super) struct Core {
+    pub(super) id: ServerId,
+    pub(super) library: Library,
+    pub(super) asks: Arc<dyn Asks>,
+    pub(super) status: watch::Sender<Arc<Status>>,
+    pub(super) applied: watch::Sender<Index>,
+    pub(super) timers: Timers,
+    pub(super) hold: Duration,
+    pub(super) deadline: Duration,
+    /// Whether this server is about to leave the cluster for good.
+    pub(super) leaving: Arc<AtomicBool>,
+    pub(super) log: watch::Receiver<Condition>,
+    pub(super) recall: Arc<recall::Recall>,
+    /// When this server last heard from a leader.
+    pub(super) heard: Arc<Mutex<Option<Instant>>>,
+}
+
+/// Where a command or a read goes.
+pub(super) enum Destination {
+    /// This server leads.
+    Here,
+    /// Another one does.
+    There(ServerId, SocketAddr),
+    /// Nobody does, as far as this server knows.
+    Nowhere,
+}
+
+impl Core {
+    pub(super) fn way(&self) -> Destination {
+        let status = self.status.borrow();
+        if status.leads() {
+            return Destination::Here;
+        }
+        match (status.leader, status.leader_address) {
+            (Some(leader), Some(address)) if leader != self.id => {
+                Destination::There(leader, address)
+            }
+            _ => Destination::Nowhere,
+        }
+    }
+
+    pub(super) fn is_voter(&self, id: ServerId) -> bool {
+        let metrics = self.library.metrics();
+        let metrics = metrics.borrow_watched();
+        metrics.membership_config.voter_ids().contains(&id)
+    }
+
+    /// Whether the log waits for room on the disk.
+    pub(super) fn is_full(&self) -> bool {
+        *self.log.borrow() == Condition::Full
+    }
+
+    /// Appends commands to the log, if this server leads, and waits for their outcomes, at most
+    /// `deadline`. One result each.
+    pub(super) async fn submit(&self, commands: Vec<Bytes>) -> Vec<Result<Outcome, SubmitError>> {
+        let count = commands.len();
+        if self.is_full() {
+            return vec![Err(SubmitError::NoRoom); count];
+        }
+        let mut results = Vec::with_capacity(count);
+        let commands = commands.into_iter().map(Proposal);
+        let collect = async {
+            let Ok(mut written) = self.library.client_write_many(commands).await else {
+                results.resize(count, Err(SubmitError::Stopped));
+                return;
+            };
+            while let Some(result) = written.next().await {
+                results.push(match result {
+                    Ok(Ok(written)) => written.response.0.ok_or(SubmitError::Unknown),
+                    Ok(Err(ClientWriteError::ForwardToLeader(_))) => Err(SubmitError::NotLeading),
+                    Ok(Err(_)) | Err(_) => Err(SubmitError::Unknown),
+                });
+            }
+        };
+        // A leader that has lost the others keeps what it has appended until it hears of a new one.
+        if timeout(self.deadline, collect).await.is_err() {
+            tracing::debug!("no majority has stored commands in {:?}", self.deadline);
+        }
+        results.resize(count, Err(SubmitError::Unknown));
+        results
+    }
+
+    /// Waits until `index` is applied here.
+    pub(super) async fn wait_applied(&self, index: Index) {
+        let mut applied = self.applied.subscribe();
+        // The sender is in `self`.
+        drop(applied.wait_for(|applied| *applied >= index).await);
+    }
+
+    /// Waits until somebody may lead, or for a short random time: everybody who waits does not come
+    /// back at once.
+    pub(super) async fn wait_for_leader(&self) {
+        let mut status = self.status.subscribe();
+        let pause = Duration::from_millis(20 + rand::random::<u64>() % 80);
+        drop(timeout(pause, status.changed()).await);
+    }
+}
