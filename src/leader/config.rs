@@ -16,16 +16,15 @@ pub struct Config {
     pub node: Node,
     /// Its datacenter; members of others have no entry.
     pub datacenter: Datacenter,
-    /// Time between two looks where no member changes, and the longest pause after failures; not
-    /// zero. Nodes that nobody in the pool knows go no earlier than this long after the start.
-    /// Default 60 s.
+    /// Time between two looks where no member changes, and the longest pause after failures; not zero.
+    /// Nodes that the pool does not know go no earlier than this long after the start. Default 60 s.
     pub interval: Duration,
 }
 
 /// This server, as a part of the cluster that it is to be in.
 #[derive(Clone, Debug)]
 pub struct OwnServer {
-    /// Who it is.
+    /// Its id.
     pub id: ServerId,
     /// Its name and where it takes connections of others.
     pub peer: Peer,
@@ -35,14 +34,14 @@ pub struct OwnServer {
     pub bootstrap: bool,
     /// Servers to wait for before it founds one with them; 0 if it founds none that way.
     pub expect: u32,
-    /// Whether it is told whom to join, so that there may be a cluster that it does not see yet.
+    /// Whether it has addresses to join, so that there may be a cluster that it does not see yet.
     pub joins: bool,
-    /// Who votes while it leads.
+    /// The rules for voters while it leads.
     pub autopilot: Autopilot,
 }
 
 keys! {
-    /// Who gets a vote in the cluster that a server leads, and who loses it.
+    /// The rules by which a leader gives and takes votes.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Autopilot {
         /// How long a new server must have kept up before it votes.

@@ -1,4 +1,4 @@
-//! What the catalog says of a member: its health, and its service if it is a server.
+//! A member's entries in the catalog: its health, and its service if it is a server.
 
 use crate::gossip::tags::Server;
 use crate::types::{Check, CheckType, Member, Meta, SERF_HEALTH, SERVERS_SERVICE, Service, Status};
@@ -46,8 +46,7 @@ pub(super) fn servers_service(member: &Member, server: &Server) -> Service {
     }
 }
 
-/// Whether `service` is one that was registered here for a server, and not by somebody who likes
-/// its name.
+/// Whether the leader registered `service` for a server; a user may register the same name.
 pub(super) fn is_servers_service(service: &Service) -> bool {
     service.name.as_str() == SERVERS_SERVICE && service.meta.get(RAFT_VERSION).is_some()
 }

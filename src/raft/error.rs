@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Why Raft does not start.
+/// Failure to start Raft.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The system refuses a thread.
@@ -16,7 +16,7 @@ pub enum StartError {
     Log(String),
 }
 
-/// Why a server cannot be made a member, or be one no more. Safe to try again.
+/// Failure to change the servers of the cluster. Safe to try again.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
     /// This server does not lead.
@@ -30,7 +30,7 @@ pub enum ChangeError {
     Failed(String),
 }
 
-/// Why a read cannot be as fresh as it is to be. Nothing changed; safe to retry.
+/// Failure to make a read as fresh as requested. Nothing changed; safe to retry.
 ///
 /// Servers send it to each other: the order of the variants is fixed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -43,7 +43,7 @@ pub enum FreshError {
     NotReady,
 }
 
-/// Why a command has no outcome.
+/// Failure to get the outcome of a command.
 ///
 /// Servers send it to each other: the order of the variants is fixed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -60,8 +60,7 @@ pub enum ProposeError {
         /// Longest wait.
         limit: Duration,
     },
-    /// Nobody orders commands: there is no leader, the agent stops, or this server has stopped
-    /// writing. Nothing changed.
+    /// There is no leader, the agent stops, or this server has stopped writing. Nothing changed.
     #[error("No cluster leader")]
     NoLeader,
     /// Its operations are too many, or too long, for one entry of the log. Nothing changed; the same

@@ -1,8 +1,8 @@
 //! One log of commands, replicated by Raft, that every server applies in the same order.
 //!
-//! Owns the log and its disk (`log_store`), snapshots, what servers say to each other on 8300
-//! (`network`), who leads, and how a command gets from any server into the log (`proposer`). What
-//! commands mean is the catalog's; who is a server is decided by `leader`.
+//! Owns the log and its disk (`log_store`), snapshots, the messages between servers on 8300
+//! (`network`), elections, and how a command gets from any server into the log (`proposer`). `store`
+//! gives commands their meaning; `leader` chooses the servers.
 //!
 //! **Invariant**: acknowledged means durable on a majority and applied here.
 //! **Invariant**: openraft is named in this module only.
@@ -74,7 +74,7 @@ keys! {
     /// How a server takes part.
     #[derive(Clone, Debug)]
     pub struct Config {
-        /// Who this server is.
+        /// The id of this server.
         id: ServerId = id,
         /// Its name and where it takes connections, as others are told at the bootstrap.
         peer: Peer = peer,
@@ -121,14 +121,14 @@ pub trait Peers: Send + Sync + 'static {
     fn address(&self, id: ServerId) -> Option<SocketAddr>;
 }
 
-/// Nobody but those whom the log knows.
+/// No hints: only the addresses in the log count.
 impl Peers for () {
     fn address(&self, _: ServerId) -> Option<SocketAddr> {
         None
     }
 }
 
-/// A change of who the servers are. Only the leader carries it out.
+/// A change of the cluster's servers. Only the leader carries it out.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     /// A server that learns, without a vote (yet).
@@ -139,7 +139,7 @@ pub enum Change {
     Remove(BTreeSet<ServerId>),
     /// A server is known by another name or address from now on.
     Update(ServerId, Peer),
-    /// A change that nobody finished is finished: see [`Status::unsettled`].
+    /// Finishes a change that was left half done: see [`Status::unsettled`].
     Settle,
 }
 
@@ -182,7 +182,7 @@ pub async fn alone(writer: Writer, metrics: &Metrics, tasks: &Tasks) -> Raft {
     alone_at(address, writer, metrics, tasks).await
 }
 
-/// The same, known by this address.
+/// Starts a cluster of one server as [`alone`] does, known by `address`.
 ///
 /// # Panics
 /// The system refuses a thread.
@@ -205,7 +205,7 @@ pub async fn alone_at(
 }
 
 impl Raft {
-    /// Who this server is.
+    /// The id of this server.
     pub fn id(&self) -> ServerId {
         self.node.core.id
     }
@@ -298,8 +298,7 @@ impl Raft {
         self.node.core.asks.is_in_cluster(address).await
     }
 
-    /// Calls the server that is said to be at `address` and asks who it is, without telling it of
-    /// this server's cluster.
+    /// Asks the server at `address` for its identity, without telling it of this server's cluster.
     ///
     /// # Errors
     /// It cannot be reached, does not answer, or another server is there.
@@ -307,7 +306,7 @@ impl Raft {
         self.node.core.asks.identify(id, address).await
     }
 
-    /// Changes who the servers are; returns once that is committed. A learner that is added need not
+    /// Changes the cluster's servers; returns once that is committed. A learner that is added need not
     /// have caught up yet.
     ///
     /// # Errors

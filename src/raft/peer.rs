@@ -1,5 +1,5 @@
-//! What a server answers to other servers, whatever carries the messages: `network` decodes and
-//! asks, the node behind it answers.
+//! The interface between servers, whatever carries the messages: `network` decodes and asks, the node
+//! behind it answers.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -23,7 +23,7 @@ use super::{FreshError, Identity, ProposeError};
 #[error("{0}")]
 pub(super) struct NodeFailure(pub(super) String);
 
-/// What a server says of itself to whoever asks.
+/// A server's description of itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Introduction {
     /// Its name, and where it takes connections.
@@ -42,7 +42,7 @@ pub(super) trait Answers: Send + Sync + 'static {
     async fn vote(&self, request: VoteRequest, before: bool) -> Result<VoteResponse, NodeFailure>;
 
     /// Where the octets of a snapshot that server `from` sends are to be kept until it is whole. If
-    /// that leads, as far as this server knows, an unfinished one of somebody else makes room.
+    /// `from` leads, as far as this server knows, another sender's unfinished snapshot makes room.
     ///
     /// # Errors
     /// There is no room, or one is being received already.
@@ -88,19 +88,18 @@ pub(super) trait Answers: Send + Sync + 'static {
     fn is_member(&self, address: IpAddr) -> bool;
 }
 
-/// Why another server gave no answer.
+/// Failure to get an answer from another server.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum AskError {
     /// Nothing was sent, so nothing was done.
     #[error("{0}")]
     NotSent(String),
-    /// It was sent; whether it was done nobody knows.
+    /// It was sent, and may have been carried out.
     #[error("{0}")]
     Unknown(String),
 }
 
-/// What a server asks of another one for those who have asked it: the other side of the last
-/// methods of [`Answers`].
+/// The questions of a server to another one: the calling side of the last methods of [`Answers`].
 #[async_trait]
 pub(super) trait Asks: Send + Sync + 'static {
     /// Forwards commands to the server that is taken for the leader. One result each.
@@ -122,6 +121,6 @@ pub(super) trait Asks: Send + Sync + 'static {
     /// Whether the server there is in a cluster.
     async fn is_in_cluster(&self, address: SocketAddr) -> io::Result<bool>;
 
-    /// Calls server `id` there and asks who it is, without telling it of this server's cluster.
+    /// Asks server `id` there for its identity, without telling it of this server's cluster.
     async fn identify(&self, id: ServerId, address: SocketAddr) -> io::Result<Identity>;
 }

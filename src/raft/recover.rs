@@ -33,7 +33,7 @@ const END: Duration = Duration::from_secs(10);
 /// Directories that were put aside before, at most.
 const ASIDE_MAX: u32 = 1_000;
 
-/// Why a log cannot be recovered. Nothing changed, unless the disk failed.
+/// Failure to recover a log. Nothing changed, unless the disk failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
     /// There is no log.
@@ -56,7 +56,7 @@ pub enum RecoverError {
     Io(#[from] io::Error),
 }
 
-/// The log of a server that does not run. Nobody else can open it meanwhile.
+/// The log of a server that does not run. No other process can open it meanwhile.
 #[derive(Debug)]
 pub struct StoppedServer {
     directory: PathBuf,
@@ -92,7 +92,7 @@ impl StoppedServer {
         })
     }
 
-    /// Who this server is.
+    /// The id of this server.
     pub fn id(&self) -> ServerId {
         self.id
     }
@@ -164,7 +164,7 @@ impl StoppedServer {
     }
 }
 
-/// The servers of the newest entry that says who they are; where the log has none, of the snapshot.
+/// The servers of the newest membership entry; where the log has none, of the snapshot.
 async fn servers(log: &LogStore, directory: &Path) -> Result<Vec<Server>, RecoverError> {
     let mut log = log.clone();
     let mut entries = pin!(log.entries_stream(..).await);

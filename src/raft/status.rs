@@ -1,4 +1,4 @@
-//! What this server knows of the cluster, as others read it.
+//! The status of the cluster, as other modules read it.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use super::types::{Peer, ServerId};
 /// A server of the cluster, as the log has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Server {
-    /// Who it is.
+    /// Its id.
     pub id: ServerId,
     /// Its name and where it was last.
     pub peer: Peer,
@@ -48,14 +48,14 @@ pub enum Role {
     Stopped,
 }
 
-/// What this server knows of the cluster.
+/// This server's knowledge of the cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Status {
     /// What this server is.
     pub role: Role,
     /// Term that it is in; 0 before the first election.
     pub term: u64,
-    /// Who leads, as far as this server knows.
+    /// The leader, as far as this server knows.
     pub leader: Option<ServerId>,
     /// Where the leader takes connections.
     pub leader_address: Option<SocketAddr>,

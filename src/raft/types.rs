@@ -1,5 +1,4 @@
-//! What openraft is told of herald: who a server is, and what an entry of the log
-//! carries.
+//! The types that herald gives openraft: servers, and the content of log entries.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -56,7 +55,7 @@ impl From<NodeId> for ServerId {
     }
 }
 
-/// What the log knows of a server beside its id.
+/// The name and address of a server in the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
     /// Name of its node.
@@ -76,7 +75,7 @@ pub struct Contact {
     pub matched: Option<Index>,
 }
 
-/// What a server that was called says of itself.
+/// The answer of a server that was asked for its identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// Its name, and where it takes connections.
@@ -118,8 +117,8 @@ pub(super) mod octet_string {
     }
 }
 
-/// Servers of one cluster, voters or not: each entry that says who they are has all of them, and is
-/// refused where it has more.
+/// Servers of one cluster, voters or not. A membership entry lists all of them, and is refused if it
+/// has more.
 pub(super) const SERVERS_MAX: usize = 64;
 
 /// The outcome of an entry; `None` if the entry is no command. It is never sent in this form, but

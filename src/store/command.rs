@@ -10,7 +10,7 @@ use crate::types::Index;
 /// Operations applied atomically: all of them, or none if one is refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Command {
-    /// Chosen at random by whoever made the command: names it in logs and answers.
+    /// A random id from the proposer, which names the command in logs and answers.
     pub request: u128,
     /// What to do, in this order.
     pub operations: Vec<Operation>,

@@ -1,6 +1,6 @@
 //! Wakes exactly those reads that wait for what changed; no scan over all watchers.
 //!
-//! **Invariant**: a key is registered while, and only while, somebody watches it.
+//! **Invariant**: a key is registered while, and only while, it has a watcher.
 //! **Invariant**: the writer publishes a state before it wakes, and a watcher is registered before
 //! its owner reads the state: a change is either in the state that was read, or wakes. (Both sides
 //! go through the lock of the key's shard, which orders them.)
@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 
 use super::Scope;
 
-/// Keys that somebody waits for.
+/// The keys that have watchers.
 #[derive(Debug, Default)]
 pub(super) struct Watches(DashMap<Scope, Arc<WaitList>>);
 
@@ -41,7 +41,7 @@ impl Watches {
         }
     }
 
-    /// Wakes everyone who watches `key`, if it has `moved`: asked only where somebody watches.
+    /// Wakes the watchers of `key` if it has `moved`, which is called only if there are any.
     pub(super) fn wake_if(&self, key: &Scope, moved: impl FnOnce(&Scope) -> bool) {
         let waiting = self.0.get(key).map(|entry| Arc::clone(&entry));
         if let Some(waiting) = waiting.filter(|_| moved(key)) {
@@ -50,12 +50,12 @@ impl Watches {
         }
     }
 
-    /// Whether nobody watches anything.
+    /// Whether there is no watcher.
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// All keys that somebody watches now: for a change whose extent is not known.
+    /// Lists all watched keys, for a change whose extent is not known.
     pub(super) fn keys(&self) -> Vec<Scope> {
         self.0.iter().map(|entry| entry.key().clone()).collect()
     }

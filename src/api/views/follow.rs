@@ -48,13 +48,13 @@ pub(super) struct Follower {
     pub(super) beats: bool,
 }
 
-/// What became of one read.
+/// The result of one read.
 enum Outcome {
     Told,
     Failed,
     /// It was given up, to be sent again.
     Interrupted,
-    /// Nobody listens any more.
+    /// The keeper has stopped.
     Ended,
 }
 
@@ -102,7 +102,7 @@ impl Follower {
         };
         let how = ReadOptions {
             consistency: Consistency::Stale,
-            // Who counts from the beginning again is not waited for.
+            // After a regression the server may count anew, so do not wait for the old index.
             index: if self.regressions > 0 {
                 Index::ZERO
             } else {
@@ -151,7 +151,7 @@ impl Follower {
         }
     }
 
-    /// Waits after a failure: for a time, or until soon after somebody can be asked again.
+    /// Waits after a failure, until the pause is over or soon after a server is back.
     async fn rest(&self, failures: u32, woken: &mut watch::Receiver<()>) {
         let pace = &self.shared.pace;
         let pause = tokio::time::sleep(pace.pause(failures, self.beats));

@@ -1,4 +1,4 @@
-//! The one task that decides about views: which there are, what is read for whom, and what goes.
+//! The one task that creates, reads and removes views.
 //!
 //! Long, since every event of a view is decided here, where nothing else happens meanwhile.
 
@@ -27,7 +27,7 @@ use crate::store::Reader;
 use crate::task::Tasks;
 use crate::types::{Consistency, Index, SERVERS_SERVICE};
 
-/// What the tasks that read have told and nobody has looked at yet.
+/// Reports of reads that may wait for the keeper.
 const TOLD_MAX: usize = 64;
 /// Share of all views that goes at a time when there are too many, so that the oldest are not looked
 /// for at each one.
@@ -57,15 +57,15 @@ struct View {
     _follower: DropGuard,
 }
 
-/// Those who wait for one read.
+/// The callers that wait for one read.
 #[derive(Debug, Default)]
 struct Waiters {
     now: Vec<Reply>,
-    /// Those who came when the read had begun, and want one that begins later.
+    /// Callers that came after the read began, and need a later one.
     next: Vec<Reply>,
 }
 
-/// What is counted.
+/// The metrics of the views.
 #[derive(Debug)]
 struct Counts {
     first: Counter,
@@ -249,7 +249,7 @@ impl Keeper {
                 fresh,
                 outcome,
             };
-            // Nobody listens once the agent stops.
+            // The keeper is gone once the agent stops.
             drop(told.send(ended).await);
         });
     }
@@ -293,7 +293,7 @@ impl Keeper {
         }
     }
 
-    /// A read has ended that somebody waited for.
+    /// Answers the callers of a read that has ended.
     fn end(&mut self, wanted: ViewKey, fresh: bool, outcome: Result<Picture, MethodError>) {
         self.budget.end();
         let key = (wanted, fresh);
@@ -462,7 +462,7 @@ impl Keeper {
         Ok(())
     }
 
-    /// Lets go of views that nobody uses, while servers can be asked for them again.
+    /// Removes unused views, but only while servers can be asked for them again.
     fn sweep(&mut self) {
         let now = clock::now();
         self.missing.sweep(now);
@@ -513,6 +513,6 @@ fn is_pinned(wanted: &ViewKey) -> bool {
 }
 
 fn tell(answer: Reply, outcome: Result<Presence, WantError>) {
-    // Whoever asked may have given up.
+    // The caller may have given up.
     drop(answer.send(outcome));
 }

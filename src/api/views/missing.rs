@@ -13,7 +13,7 @@ use super::ViewKey;
 pub(super) struct NegativeCache {
     /// Until when each is believed.
     until: HashMap<ViewKey, Instant>,
-    /// The same in the order in which they end; an entry whose time is another one now is old.
+    /// The entries by expiry; one whose time differs from that in `until` is outdated.
     order: VecDeque<(Instant, ViewKey)>,
     entries_max: usize,
     time: Duration,

@@ -1,12 +1,12 @@
 //! The views of a client agent: what DNS asks for, read from servers once and kept current, so that
 //! later queries are answered from memory.
 //!
-//! Owns the client agent's one catalog `Writer`. A name that is wanted for the first time is one
-//! stale read, shared by all who ask. If it exists, it becomes a view: a long poll tells every
-//! change (`follow`), until nobody has asked for ten minutes. What does not exist is believed for a
-//! second, in a table of its own (`missing`). One task (`keeper`) decides all of this; `held` puts
-//! the pictures that servers gave together in the catalog. The view of `consul` is always there:
-//! its `heartbeat` tells whether servers can be reached.
+//! Owns the client agent's one catalog `Writer`. The first request for a name causes one stale read,
+//! which all callers share. If it exists, it becomes a view: a long poll tells every change
+//! (`follow`), until it is unused for ten minutes. What does not exist is believed for a second, in a
+//! table of its own (`missing`). One task (`keeper`) decides all of this; `held` puts the pictures
+//! that servers gave together in the catalog. The view of `consul` is always there: its `heartbeat`
+//! tells whether servers can be reached.
 //!
 //! **Invariant**: a name that is not held is called missing only after a server has said so.
 //! **Invariant**: views are bounded in number. Where there are too many, those that were not used
@@ -40,7 +40,7 @@ use crate::types::{NodeName, ServiceName};
 use self::keeper::{Ask, Keeper};
 pub(super) use self::source::{CONTACT_MAX, Content, Picture, PictureFuture, ReadOptions, Source};
 
-/// What DNS may want.
+/// The subject of a view.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, derive_more::Display)]
 pub enum ViewKey {
     /// All instances of a service.
@@ -49,7 +49,7 @@ pub enum ViewKey {
     /// A node.
     #[display("node {:?}", _0.as_str())]
     Node(NodeName),
-    /// Who has an address.
+    /// The owner of an address.
     #[display("address {_0}")]
     Address(IpAddr),
 }
@@ -63,7 +63,7 @@ pub enum Presence {
     Missing,
 }
 
-/// Why it is not known whether something exists. A retry may succeed.
+/// Failure to find out whether a name exists. A retry may succeed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WantError {
     /// Too many names are being asked for the first time.
@@ -89,10 +89,10 @@ pub(super) struct Config {
     /// Of those, addresses: servers have no index by which they find one, and none tells changes.
     #[default(256)]
     addresses_max: usize,
-    /// A view that nobody has used for this long goes.
+    /// Time after which an unused view is removed.
     #[default(Duration::from_secs(600))]
     unused_max: Duration,
-    /// The same for an address, which is read again and again meanwhile.
+    /// Time after which the unused view of an address is removed; it is polled meanwhile.
     #[default(Duration::from_secs(30))]
     address_unused_max: Duration,
     /// Names that are known to be missing.
@@ -113,7 +113,7 @@ pub(super) struct Config {
     /// Longest time for one.
     #[default(Duration::from_secs(3))]
     first_limit: Duration,
-    /// Who may wait to be looked at.
+    /// Requests that may wait for the keeper.
     #[default(4_096)]
     asks_max: usize,
     /// How often unused views are looked for.
@@ -126,7 +126,7 @@ pub(super) struct Config {
 /// Is told how old what a server answered from is.
 type ContactCallback = Arc<dyn Fn(Duration) + Send + Sync>;
 
-/// What the views are made of.
+/// The parts that the views start with.
 pub(super) struct Start {
     pub(super) writer: Writer,
     /// Reads what `writer` writes.
@@ -160,7 +160,7 @@ impl Views {
         self.ask(wanted, false).await
     }
 
-    /// The same as fresh as the leader knows it: by a read that begins after this call.
+    /// Asks the leader whether something exists, by a read that begins after this call.
     ///
     /// # Errors
     /// [`WantError`].

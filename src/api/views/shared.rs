@@ -34,7 +34,7 @@ pub(super) struct Pace {
     /// Least time between two reads of one view: what changes all the time is not read all the time.
     #[default(Duration::from_millis(50))]
     pub(super) gap: Duration,
-    /// The same after a server has told something older than what is known.
+    /// Least time before the next read after a server has answered with an older index.
     #[default(Duration::from_secs(3))]
     pub(super) behind: Duration,
     /// How often an address is looked for again.
@@ -57,7 +57,7 @@ pub(super) struct Pace {
     pub(super) stagger: Duration,
 }
 
-/// What all followers share.
+/// The state that all followers share.
 #[derive(Clone, Debug)]
 pub(super) struct Shared {
     pub(super) source: Arc<dyn Source>,
@@ -71,10 +71,10 @@ pub(super) struct Shared {
     pub(super) woken: watch::Sender<()>,
 }
 
-/// What a task that reads tells.
+/// The report of a reading task to the keeper.
 #[derive(Debug)]
 pub(super) enum ReadReport {
-    /// A read that somebody waits for has ended.
+    /// A read with waiting callers has ended.
     Read {
         wanted: ViewKey,
         fresh: bool,

@@ -1,4 +1,4 @@
-//! What views are made of: reads of one thing at a time, and what they tell.
+//! The source of views: reads of one name at a time, and their results.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ pub(in crate::api) struct ReadOptions {
     pub(in crate::api) follows: bool,
 }
 
-/// What a server says of one thing.
+/// A server's answer about one name.
 #[derive(Clone, Debug)]
 pub(in crate::api) struct Picture {
     /// Last index that changed what the read can see. What it tells is as new as this or newer.
@@ -43,19 +43,19 @@ pub(in crate::api) struct Picture {
     pub(in crate::api) content: Option<Content>,
 }
 
-/// What there is of something that exists.
+/// The content of a name that exists.
 #[derive(Clone, Debug)]
 pub(in crate::api) enum Content {
     /// A service: all of its instances, with their nodes and all checks that decide about them.
     Service(Box<Catalog>),
     /// A node.
     Node(Arc<Node>),
-    /// Who has an address.
+    /// The owner of an address.
     Owner(AddressOwner),
 }
 
 impl Picture {
-    /// The same with something in it.
+    /// Replaces the content.
     pub(in crate::api) fn of(self, content: Option<Content>) -> Self {
         Self { content, ..self }
     }
@@ -64,7 +64,7 @@ impl Picture {
 /// A read under way.
 pub(in crate::api) type PictureFuture<'a> = BoxFuture<'a, Result<Picture, MethodError>>;
 
-/// Whoever can be asked: servers, or what stands for them in tests.
+/// The servers that views read from, or their stand-in in tests.
 pub(in crate::api) trait Source: Debug + Send + Sync + 'static {
     /// Reads one thing.
     fn read<'a>(&'a self, wanted: &'a ViewKey, how: &'a ReadOptions) -> PictureFuture<'a>;

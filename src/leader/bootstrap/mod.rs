@@ -1,8 +1,8 @@
 //! How a cluster begins: a server without a log founds one, alone or with those that gossip shows.
 //!
 //! `decide` is pure; `run` asks others what it wants to know and carries out what it says. Of the
-//! servers that wait for each other exactly one founds: with the same members in sight all agree on
-//! who that is.
+//! servers that wait for each other exactly one founds: with the same members in sight all choose the
+//! same founder.
 //!
 //! **Invariant**: a server that has a log never founds a cluster, whatever it is told to.
 
@@ -22,8 +22,8 @@ use super::{Members, OwnServer};
 
 /// Time between two looks while nothing changes: others are asked again.
 const LOOK: Duration = Duration::from_secs(1);
-/// How long the same servers must be in sight before one of them founds: whoever starts at the same
-/// time is heard of by all others within that.
+/// How long the same servers must be in sight before one of them founds. Within that time, gossip
+/// shows every server that started with them.
 const SETTLE: Duration = Duration::from_millis(500);
 /// How long a server that is to lead alone, but also to join others, looks for those first: its host
 /// may have been rebuilt while they went on.
@@ -31,7 +31,7 @@ const LOOK_FOR_OTHERS: Duration = Duration::from_secs(5);
 /// Longest wait for another server's answer.
 const ANSWER: Duration = Duration::from_secs(2);
 
-/// What another server said when it was asked whether it is in a cluster.
+/// Another server's answer to the question whether it is in a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PeerAnswer {
     /// It is in none.
@@ -42,14 +42,14 @@ enum PeerAnswer {
     Silent,
 }
 
-/// What is to be done.
+/// The next step of the bootstrap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Decision {
     /// Nothing: this server is in a cluster.
     Member,
-    /// Wait for others; the text says for whom.
+    /// Wait for the servers that the text names.
     Wait(String),
-    /// A mistake of whoever configured the servers keeps the cluster from beginning.
+    /// A mistake in the servers' configuration prevents the bootstrap.
     Mistake(String),
     /// This one is to be asked first.
     Ask(ServerId, SocketAddr),
@@ -130,7 +130,7 @@ fn mistake(own: &OwnServer, others: &[GossipServer]) -> Option<String> {
     })
 }
 
-/// Whoever has not been asked is asked; while one is in a cluster or silent, none is founded.
+/// Picks the next server to ask. No cluster is founded while one is in a cluster or silent.
 fn wait_for_answers(
     others: &[GossipServer],
     asked: &BTreeMap<ServerId, PeerAnswer>,
@@ -209,7 +209,7 @@ impl<M: Members> Driver<M> {
                     });
                     LOOK
                 }
-                // `look` goes on until nobody is left to ask.
+                // `look` has asked all servers already.
                 Decision::Ask(..) => LOOK,
             };
             tokio::select! {
@@ -220,7 +220,7 @@ impl<M: Members> Driver<M> {
         }
     }
 
-    /// Decides afresh, and asks whom it takes for that.
+    /// Decides afresh, asking other servers as needed.
     async fn look(&self) -> Decision {
         let members = self.members.members();
         let mut asked = BTreeMap::new();
@@ -263,7 +263,7 @@ impl<M: Members> Driver<M> {
 }
 
 /// How long the same servers must still be in sight; `None` once they were for long enough. A server
-/// that founds alone waits for nobody.
+/// that founds alone does not wait.
 fn settled(
     seen: &mut Option<(BTreeMap<ServerId, Peer>, Instant)>,
     servers: &BTreeMap<ServerId, Peer>,

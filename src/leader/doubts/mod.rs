@@ -1,9 +1,9 @@
 //! Doubts nodes whose agents are unreachable, long before gossip declares them dead.
 //!
 //! A doubted node's instances leave the answers as long as the service has other healthy ones, so a
-//! wrong doubt costs no client an answer. The pool decides who is reachable (`gossip::swim::witness`).
-//! This module tells the pool about closed connections, writes its verdicts to the log, and on the
-//! leader has it await the doubted nodes.
+//! wrong doubt costs no client an answer. The pool decides which agents are reachable
+//! (`gossip::swim::witness`). This module tells the pool about closed connections, writes its verdicts
+//! to the log, and on the leader has it await the doubted nodes.
 //!
 //! **Invariant**: a doubt ends only when the agent answers, `serfHealth` is critical, or the node is no
 //! member.

@@ -7,8 +7,8 @@
 //! **Invariant**: this server's own node never goes because of what is said of it.
 //! **Invariant**: servers that are not of herald have no entry.
 //! **Invariant**: a node whose agent never was a member stays, whatever checks it has.
-//! **Invariant**: nobody counts as failed or gone because the leader itself is, or just was, cut off
-//! from the pool.
+//! **Invariant**: no member counts as failed or gone because the leader itself is, or just was, cut
+//! off from the pool.
 //! **Invariant**: nothing is proposed where nothing differs, and no command has more than 128
 //! operations, unless all of them belong to one node.
 
@@ -37,13 +37,13 @@ const PACE: Duration = Duration::from_millis(20);
 /// When to look again after a node was removed: an agent of Consul may register itself once more
 /// while it leaves, which takes it some three seconds.
 const LAST_WORD: Duration = Duration::from_secs(5);
-/// Time between two looks while nobody in the pool is heard.
+/// Time between two looks while no member is heard.
 const SILENCE: Duration = Duration::from_secs(1);
-/// Time that members whom this server took for dead while it heard nobody have to be heard again.
-/// Gossip looks for those every 30 s.
+/// Grace time for members that this server took for dead while it was cut off. Gossip looks for those
+/// every 30 s.
 const RETURN: Duration = Duration::from_secs(35);
 
-/// Why a round was not completed. What it has changed stays, and the next round finds the rest.
+/// Failure to complete a round. What it has changed stays, and the next round finds the rest.
 #[derive(Debug, thiserror::Error)]
 enum RoundError {
     #[error(transparent)]
@@ -66,7 +66,7 @@ pub(super) struct Reconciler<M> {
     cut_off: CutOff,
 }
 
-/// Whether this server is, or just was, cut off from the pool, so that it cannot tell who has gone.
+/// Whether this server is, or just was, cut off from the pool, so that it cannot judge members.
 #[derive(Debug, Default)]
 struct CutOff {
     is_silent: bool,
@@ -74,7 +74,7 @@ struct CutOff {
 }
 
 impl CutOff {
-    /// Takes note of whether nobody is heard now; whether that has just begun.
+    /// Notes whether the pool is silent now; returns whether the silence has just begun.
     fn note(&mut self, is_silent: bool) -> bool {
         let now = clock::now();
         if is_silent {
@@ -92,8 +92,7 @@ impl CutOff {
 impl<M: Members> Duty for Reconciler<M> {
     async fn lead(&mut self) {
         let mut changes = self.members.members_changed();
-        // Whoever led before may have known less of who is in the pool, and after a start so may
-        // this one.
+        // The previous leader may have known fewer members, and after a start so may this one.
         let reap_from = clock::now() + self.config.interval;
         let mut retry = RETRY_MIN;
         loop {

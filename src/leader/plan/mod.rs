@@ -1,7 +1,7 @@
 //! Decides what is to change in the catalog so that it says what the pool says.
 //!
-//! The pool is right: a name belongs to whom it knows by that name, whatever id stood there before,
-//! and an id to the member that tells it.
+//! The pool is right: a name belongs to the member of that name, whatever id stood there before, and
+//! an id to the member that tells it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use crate::types::{Check, Member, MemberStatus, Node, NodeId, NodeName, SERVERS_
 
 use super::{Config, entry};
 
-/// What is to change.
+/// The changes that bring the catalog in line with the pool.
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     /// In this order; those of one node stand together.
@@ -29,7 +29,7 @@ enum Place<'a> {
     Left,
     /// Does not answer.
     Failed,
-    /// Nothing is to be done: about to leave, or none of those who have nodes.
+    /// Needs no change: it is about to leave, or of a kind that has no node.
     Untouched,
     /// Answers; with the id that it tells.
     Alive(&'a Member, Option<NodeId>),
@@ -47,7 +47,7 @@ impl Place<'_> {
 }
 
 /// Compares `members` with `catalog`. Nodes that the pool does not know go if `member_once` says that
-/// they were members; others were written by somebody else.
+/// they were members; the others were registered through the API.
 pub(super) fn plan(
     config: &Config,
     members: &[Member],
@@ -88,8 +88,8 @@ pub(super) fn plan(
     plan
 }
 
-/// `None` for servers of another kind, and for whoever has this node's name in another spelling: to
-/// the catalog they are not there.
+/// Classifies a member. `None` for foreign servers and for this node's name in another spelling, which
+/// the catalog ignores.
 fn place<'a>(config: &Config, member: &'a Member) -> Option<Place<'a>> {
     let own_name = config.node.name.as_str();
     let own = member.name == own_name;
@@ -168,8 +168,8 @@ impl Planner<'_> {
         operations.extend(unknown.map(|entry| gone(entry)));
     }
 
-    /// Nodes of members that are alive. Those that get another name come first, so that their old
-    /// one is free for whoever has it now.
+    /// Nodes of members that are alive. Renamed nodes come first, so that the old name is free for its
+    /// new owner.
     fn found(&self, operations: &mut Vec<Operation>) {
         let mut in_place = Vec::new();
         for (name, place) in &self.places {
@@ -288,14 +288,14 @@ impl Planner<'_> {
     }
 }
 
-/// Whether `entry` belongs to another machine than the one with this `id`. A node without an id is
-/// anybody's of that name: its agent gives it one.
+/// Whether `entry` belongs to another machine than the one with this `id`. A node without an id
+/// belongs to any agent of that name, which gives it one.
 fn is_taken_over(entry: &NodeEntry, id: Option<NodeId>) -> bool {
     entry.node.id.is_some() && id.is_some() && entry.node.id != id
 }
 
-/// Whether `entry` has a node as it is made here: an agent says more of its own, and whoever
-/// registers others gives them no ids.
+/// Whether the leader made this node: an agent adds addresses and metadata to its own, and external
+/// nodes have no ids.
 fn is_bare(entry: &NodeEntry) -> bool {
     let node = &entry.node;
     node.id.is_some() && node.tagged_addresses.is_empty() && node.meta.is_empty()

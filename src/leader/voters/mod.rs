@@ -34,7 +34,7 @@ const PACE: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(5);
 /// Longest wait for a change to be committed.
 const CHANGE: Duration = Duration::from_secs(10);
-/// Refusals that are logged in a minute: names in gossip are free, and anybody can make up many.
+/// Refusals that are logged in a minute: any member can make up many names.
 const REFUSALS_MAX: usize = 10;
 /// Time after which a refusal that still holds is logged again.
 const REMIND: Duration = Duration::from_secs(600);

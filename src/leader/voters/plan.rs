@@ -27,7 +27,7 @@ pub(super) const DEAD_AFTER: Duration = Duration::from_secs(5);
 /// Silence after which a server without a vote loses its place. It enters again when it answers.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
 
-/// What the leader has seen of a server of the cluster.
+/// The leader's observations of one server of the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Record {
     /// Time since it last answered; zero while it does.
@@ -39,26 +39,26 @@ pub(super) struct Record {
 /// A server at an address, as gossip or the log has it.
 pub(super) type Place = (ServerId, SocketAddr);
 
-/// What came of the calls to a place.
+/// The result of the calls to a place.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Answer {
-    /// Who answers there.
+    /// The server that answers there.
     Identity(Identity),
-    /// Nobody answers, after so many calls.
+    /// So many calls had no answer.
     Silence(u32),
 }
 
 /// What came of the calls to each place, where that still holds.
 pub(super) type Calls = BTreeMap<Place, Answer>;
 
-/// What is to be done.
+/// The next steps of the leader.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Plan {
     /// The next change, and why.
     pub(super) change: Option<(Change, String)>,
     /// What is not done though gossip asks for it, and why.
     pub(super) refused: Vec<String>,
-    /// Who is to be called before more can be decided.
+    /// The places to call before more can be decided.
     pub(super) calls: BTreeSet<Place>,
     /// Whether time alone will bring another decision.
     pub(super) soon: bool,
@@ -138,7 +138,7 @@ impl Planner<'_> {
         self.servers.iter().filter(|server| server.voter)
     }
 
-    /// Who answers at a place; it is called if it was not.
+    /// Gives the server that answers at a place, or plans a call to it.
     fn call(&self, place: Place, plan: &mut Plan) -> Option<&Identity> {
         let called = self.calls.get(&place);
         if called.is_none() {

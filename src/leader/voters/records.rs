@@ -1,5 +1,5 @@
-//! What the leader finds out about other servers: how long each is silent or close behind, and who
-//! answers where gossip says that a server is.
+//! The leader's records of other servers: how long each is silent or close behind, and which server
+//! answers at an address from gossip.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::types::Index;
 const LAG_MAX: u64 = 1_000;
 /// Longest wait for an answer to a call.
 const ANSWER: Duration = Duration::from_secs(3);
-/// Calls at the same time. Names that nobody answers for must not hold up the others for long.
+/// Calls at the same time. Silent addresses must not hold up the others for long.
 const CALLS_MAX: usize = 16;
 /// Places that are remembered; the others are called anew.
 const PLACES_MAX: usize = 1_024;
@@ -72,7 +72,7 @@ impl History {
     }
 }
 
-/// What came of one call.
+/// The result of one call.
 #[derive(Debug)]
 struct Call {
     answer: Answer,

@@ -26,10 +26,10 @@ use super::state_machine::StateMachine;
 use super::status::Status;
 use super::types::{Proposal, ServerId, Types};
 
-/// The library, with this program's state machine.
+/// openraft, with this program's state machine.
 pub(super) type Library = openraft::Raft<Types, StateMachine>;
 
-/// Why a command that was given to a server has no outcome.
+/// The reason why a submitted command has no outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SubmitError {
     /// That server does not lead: nothing was done, and nothing will be.
@@ -42,7 +42,7 @@ pub(super) enum SubmitError {
     NoRoom,
 }
 
-/// What commands and reads need of this server.
+/// The parts of this server that commands and reads need.
 #[derive(Clone)]
 pub(super) struct Core {
     pub(super) id: ServerId,
@@ -67,7 +67,7 @@ pub(super) enum Destination {
     Here,
     /// Another one does.
     There(ServerId, SocketAddr),
-    /// Nobody does, as far as this server knows.
+    /// This server knows no leader.
     Nowhere,
 }
 
@@ -133,8 +133,8 @@ impl Core {
         drop(applied.wait_for(|applied| *applied >= index).await);
     }
 
-    /// Waits until somebody may lead, or for a short random time: everybody who waits does not come
-    /// back at once.
+    /// Waits until the status changes, or for a short random time, so that callers do not all retry at
+    /// once.
     pub(super) async fn wait_for_leader(&self) {
         let mut status = self.status.subscribe();
         let pause = Duration::from_millis(20 + rand::random::<u64>() % 80);

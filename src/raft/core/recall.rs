@@ -1,10 +1,10 @@
 //! Whether this server may have forgotten what it once stored.
 //!
-//! Who starts without a log is new, or its log was taken away: the repair of a damaged one. In the
-//! second case a majority may have counted on entries that are not here any more, so its vote could
-//! make somebody lead who lacks them too. It therefore votes again, and stands for election, only
-//! once it has everything that was committed when it first heard from a leader. Until then a file in
-//! the log's directory says so, so that a restart does not make it forget that as well.
+//! A server that starts without a log is new, or its damaged log was taken away. In the second case a
+//! majority may have counted on entries that are not here any more, so its vote could elect a leader
+//! that lacks them too. It therefore votes again, and stands for election, only once it has everything
+//! that was committed when it first heard from a leader. Until then a file in the log's directory says
+//! so, so that a restart does not make it forget that as well.
 //!
 //! A server that was cut off since the first entry of its cluster cannot be told from a founder: it
 //! gets such a vote, if no leader was heard since the log was taken away.
@@ -20,7 +20,7 @@ use crate::raft::types::{LogId, Vote, VoteRequest};
 /// The file that is there while something may be missing.
 const MARKER: &str = "lacking";
 
-/// What is known of it.
+/// Tracks whether this server may lack committed entries.
 #[derive(Debug)]
 pub(in crate::raft) struct Recall {
     state: Mutex<State>,
@@ -99,7 +99,7 @@ impl Recall {
         let State::Lacking(wanted) = &mut *state else {
             return false;
         };
-        // Who has just begun to lead does not know yet how much is committed.
+        // A new leader does not know yet how much is committed.
         let knows = committed.filter(|committed| committed.leader_id == vote.leader_id);
         *wanted = wanted.or(knows);
         let whole = wanted.is_some() && here >= *wanted;
@@ -176,7 +176,7 @@ mod tests {
         let recall = Recall::open(Some(&directory.0), true).unwrap();
         assert!(votes_for(&recall, at(0, 0)));
         assert!(!votes_for(&recall, at(2, 5)));
-        // Who has just begun to lead does not know what is committed.
+        // A new leader does not know what is committed.
         assert!(!hears(&recall, at(1, 5), at(1, 5)));
         assert!(!hears(&recall, at(2, 7), at(1, 5)));
         assert!(!votes_for(&recall, at(0, 0)), "there is a cluster");

@@ -1,4 +1,4 @@
-//! How long the library waits, and how much it takes at once.
+//! How long openraft waits, and how much it takes at once.
 
 use std::time::Duration;
 
@@ -8,12 +8,12 @@ use crate::raft::Compaction;
 
 /// Heartbeats of a leader, in ms.
 const HEARTBEAT: u64 = 100;
-/// A follower begins an election once it has not heard from a leader for the lease and a random
-/// part of the time between these two on top, 600 to 800 ms in all. So long a vote may also take:
-/// those who give it write it down first. In ms.
+/// A follower begins an election once it has not heard from a leader for the lease and a random part
+/// of the time between these two on top, 600 to 800 ms in all. A vote may also take that long, since
+/// voters sync it first. In ms.
 const ELECTION_MIN: u64 = 200;
 /// Also the lease: for so long after a heartbeat that a majority has answered the leader may serve
-/// reads on its own, and nobody of that majority votes for another one. In ms.
+/// reads on its own, and no server of that majority votes for another one. In ms.
 const LEASE: u64 = 400;
 /// At least so many entries leave the log at a time.
 const PURGE_ENTRIES: u64 = 1_024;
@@ -25,7 +25,7 @@ pub(in crate::raft) struct Timers {
     pub(in crate::raft) heartbeat: Duration,
     /// How long the leader may trust that it leads.
     pub(in crate::raft) lease: Duration,
-    /// Nobody who hears from a leader waits longer than this for the next heartbeat.
+    /// Longest wait of a follower for the next heartbeat.
     pub(in crate::raft) silence: Duration,
 }
 
@@ -45,7 +45,7 @@ impl Timers {
     }
 }
 
-/// The library's configuration.
+/// openraft's configuration.
 pub(in crate::raft) fn config(multiplier: u8, compaction: Compaction) -> Config {
     Config {
         cluster_name: "herald".to_owned(),

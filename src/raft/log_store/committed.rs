@@ -1,9 +1,8 @@
 //! How far the log is committed, in a file beside it.
 //!
-//! The log itself says so a few times a second only. Written here at once, though without a
-//! sync, it survives the death of the process: whoever starts again applies all that it had
-//! answered for, and no index goes back. What a power failure leaves of it is checked, and no more
-//! than a hint.
+//! The log itself says so a few times a second only. Written here at once, though without a sync, it
+//! survives the death of the process: the restarted server applies all that it had answered for, and
+//! no index goes back. What a power failure leaves of it is checked, and no more than a hint.
 
 use std::fs::File;
 use std::io;

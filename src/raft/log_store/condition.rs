@@ -15,7 +15,7 @@ pub(in crate::raft) enum Condition {
     Full,
     /// A write failed, for this reason. The file is closed, and may be opened again.
     Failed(Arc<str>),
-    /// Nobody uses it any more, or the agent stops. The file is closed.
+    /// The last handle is gone, or the agent stops. The file is closed.
     Closed,
 }
 

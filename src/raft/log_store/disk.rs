@@ -76,7 +76,7 @@ impl Disk {
             let window = scan(&database, &path, recent_max, told)?;
             Ok((database, window))
         };
-        // The library may panic over a file that somebody else has changed.
+        // redb may panic over a file that another program has changed.
         let opened = catch_unwind(AssertUnwindSafe(read));
         let (database, window) = opened.unwrap_or_else(|panic| {
             let text = panic.downcast_ref::<String>().map(String::as_str);
@@ -136,7 +136,7 @@ impl Disk {
     /// while a [`View`] of it is left, and that of a full disk while there is no room to recover.
     pub(super) fn reopen(&self) -> io::Result<()> {
         let failed = self.exchange(None)?;
-        // Nobody who looks for older entries waits for the repair.
+        // Repair outside the lock, so that readers of older entries do not wait.
         let reopened = guarded(|| {
             drop(failed);
             // After a failed sync the page cache may have what the disk has not.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::record::FORMAT;
 
-/// Why a log does not open. Nothing changed.
+/// Failure to open a log. Nothing changed.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// The system refuses the directory or the file.
@@ -47,7 +47,7 @@ pub enum OpenError {
     Thread(#[source] io::Error),
 }
 
-/// What whoever runs the server is to do when its log is lost.
+/// Tells the operator what to do when the log is lost.
 pub(in crate::raft) fn remedy(directory: &Path) -> String {
     format!(
         "move the directory {} away and start again: the server then begins anew, gets everything \
@@ -63,7 +63,7 @@ pub(super) fn damaged(path: &Path, reason: &str) -> OpenError {
     }
 }
 
-/// What the library's refusal means for who runs the server.
+/// Translates an error of redb for the operator.
 pub(super) fn classify(path: &Path, error: impl Into<redb::Error>) -> OpenError {
     use io::ErrorKind::{InvalidData, InvalidInput, UnexpectedEof};
     let path = path.to_owned();

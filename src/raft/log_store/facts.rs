@@ -1,4 +1,4 @@
-//! What the log keeps beside its entries: each fact is there once, under its name.
+//! The facts that the log keeps beside its entries, each once, under its name.
 
 use bytes::Bytes;
 

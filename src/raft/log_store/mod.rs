@@ -51,7 +51,7 @@ pub(super) use self::condition::{Condition, is_full, room};
 pub use self::error::OpenError;
 pub(super) use self::error::remedy;
 
-/// Entries of at most so many octets stay in memory for those who follow closely.
+/// Entries of at most so many octets stay in memory, for followers that are close behind.
 const RECENT_OCTETS_MAX: usize = 16 << 20;
 /// So much of the log goes into one message to another server, or is read at once.
 const READ_OCTETS_MAX: usize = 1 << 20;
@@ -129,10 +129,10 @@ impl LogStore {
         self.shared().condition()
     }
 
-    /// Whether there is a log: an entry, even if it is purged. A vote alone makes none: whoever asks
-    /// for one need not be of any cluster. A server without entries holds nothing that another
-    /// cluster could lose, so to take it for free is safe for all data; that it does not help to
-    /// found two clusters at once is looked after where votes are asked for (`network::server`).
+    /// Whether there is a log: an entry, even if it is purged. A vote alone makes none: the candidate
+    /// need not be of any cluster. A server without entries holds nothing that another cluster could
+    /// lose, so to take it for free is safe for all data; that it does not help to found two clusters
+    /// at once is looked after where votes are asked for (`network::server`).
     pub(super) fn is_initialized(&self) -> bool {
         self.last().is_some()
     }
@@ -158,7 +158,7 @@ impl LogStore {
         })
     }
 
-    /// Who this server takes for the leader.
+    /// The leader, according to this server's vote.
     pub(super) fn leader(&self) -> Option<ServerId> {
         let vote = self.shared().look(|log| log.facts.vote);
         vote.filter(|vote| vote.committed)
@@ -239,7 +239,7 @@ impl LogStore {
         }
     }
 
-    /// The same, once.
+    /// Makes one attempt to read the entries of `range`.
     async fn read(&self, range: Range<u64>, octets_max: usize) -> io::Result<Vec<Entry>> {
         let (recent, old) = self.shared().find(&range, octets_max)?;
         let Some((view, range)) = old else {

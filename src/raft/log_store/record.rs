@@ -32,7 +32,7 @@ const COMMAND: u8 = 1;
 const SERVERS: u8 = 2;
 const CHECKSUM_OCTETS: usize = 4;
 
-/// Why octets of the disk are no value of the log.
+/// Failure to encode or decode a value of the log.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum RecordError {
     /// The octets are not those that were written.

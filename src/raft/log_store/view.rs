@@ -1,4 +1,4 @@
-//! The file of the log as it was at one instant, for those who need older entries than memory has.
+//! The file of the log at one instant, for reads of entries that have left memory.
 
 use std::io;
 use std::ops::Range;

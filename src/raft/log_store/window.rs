@@ -1,5 +1,5 @@
-//! The log as everybody sees it: where it begins and ends, what is known of it, and its most recent
-//! entries. In memory, pure; what has left the window is on disk.
+//! The log as readers see it: its first and last index, its facts, and its most recent entries. In
+//! memory, pure; what has left the window is on disk.
 //!
 //! **Invariant**: an entry leaves the window only once it lasts on disk; what the window says is
 //! never behind what was accepted.
@@ -12,7 +12,7 @@ use crate::raft::types::{Entry, LogId};
 use super::facts::Facts;
 use super::record::weight;
 
-/// Why an entry cannot follow.
+/// An entry does not follow the last one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("index {index} does not follow, {next} does")]
 pub(super) struct NotNext {

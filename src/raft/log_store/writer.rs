@@ -1,11 +1,11 @@
-//! The one who writes to the disk: everything that has gathered becomes one transaction, with one
-//! fsync, and is acknowledged after that. Where there is no disk, everything lasts at once.
+//! The thread that writes the log: all queued changes become one transaction, with one fsync, and are
+//! acknowledged after that. Where there is no disk, everything lasts at once.
 //!
-//! Where the disk is full, what has gathered waits for room: to everybody else this is a slow disk,
-//! and [`Condition::Full`] tells the leader to leave the lead to another server. Any other write that
-//! fails ends the log: whether it lasts is not known, and neither the database nor the consensus
-//! library goes on after such an error. Whoever waits hears of it, the file is closed, and
-//! [`Condition::Failed`] tells the owner that it can be opened again; what was acknowledged is there.
+//! On ENOSPC the queued changes wait for room: openraft sees only a slow disk, and [`Condition::Full`]
+//! tells the leader to leave the lead to another server. Any other write that fails ends the log:
+//! whether it lasts is not known, and neither the database nor openraft goes on after such an error.
+//! All waiters get the error, the file is closed, and [`Condition::Failed`] tells the owner that it
+//! can be opened again; what was acknowledged is there.
 //!
 //! **Invariant**: changes reach the disk in the order in which they were accepted.
 //! **Invariant**: nothing is acknowledged before it lasts.
@@ -29,7 +29,7 @@ use super::record::weight;
 use super::view::View;
 use super::window::Window;
 
-/// Entries that may wait for the disk; then whoever appends waits.
+/// Entries that may wait for the disk; further appends wait for room.
 const ENTRIES_MAX: usize = 65_536;
 /// Octets that may wait for the disk, unless one append alone has more.
 const OCTETS_MAX: usize = 64 << 20;
@@ -44,9 +44,9 @@ const ROOM_OCTETS_MIN: u64 = 8 << 20;
 /// At least so many purged entries leave the disk with a transaction.
 const REMOVE_MIN: usize = 4_096;
 
-/// Who is told that something lasts.
+/// The party that is told when a change is durable.
 pub(super) enum Waiter {
-    /// Nobody.
+    /// No notice is needed.
     Nobody,
     /// openraft.
     Flushed(IOFlushed<Types>),
@@ -59,7 +59,7 @@ impl Waiter {
         match self {
             Self::Nobody => {}
             Self::Flushed(callback) => callback.io_completed(result),
-            // Who has gone does not want to know.
+            // The caller may have given up.
             Self::Durable(caller) => drop(caller.send(result)),
         }
     }
@@ -68,7 +68,7 @@ impl Waiter {
 /// Entries that are on disk only: a view of it, and which they are.
 pub(super) type Older = (View, Range<u64>);
 
-/// The log between those who use it and the one who writes.
+/// The state that the log's users share with the writing thread.
 pub(super) struct Shared {
     state: Mutex<State>,
     work: Condvar,
@@ -86,7 +86,7 @@ struct State {
     committed_since: Option<Instant>,
     /// Purged entries are on disk still.
     removing: bool,
-    /// Nobody uses the log any more.
+    /// The last handle is gone.
     abandoned: bool,
     /// When the agent has stopped.
     stop_by: Option<Instant>,
@@ -94,7 +94,7 @@ struct State {
     end: Option<Arc<str>>,
 }
 
-/// What waits for the disk.
+/// The changes that wait for the disk.
 #[derive(Default)]
 struct Queue {
     changes: Vec<Change>,
@@ -235,7 +235,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Nobody uses the log any more: what waits is written, then the file is closed.
+    /// Ends the log: queued changes are written, then the file is closed.
     pub(super) fn abandon(&self) {
         lock(&self.state).abandoned = true;
         self.work.notify_one();
@@ -260,7 +260,7 @@ impl Shared {
                 Err(error) => {
                     tracing::error!("the log takes no more: {error}");
                     condition = Condition::Failed(error.to_string().into());
-                    // The file is closed first: who hears of this may open it at once.
+                    // Close the file first: a waiter may open it again at once.
                     self.end(&error.to_string(), disk);
                     queue.tell(&Err(error));
                     break;

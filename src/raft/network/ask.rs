@@ -1,4 +1,4 @@
-//! What a follower asks the leader, and a server that has no cluster yet asks others.
+//! Questions of a follower to the leader, and of a server without a cluster to others.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};

@@ -28,10 +28,10 @@ pub(super) fn commands<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Proposa
     Few::<_, COMMANDS_MAX>::deserialize(from).map(|few| few.0)
 }
 
-/// Reads the entries of a leader, from the octets that the library's own type gives.
+/// Reads the entries of a leader, from the octets that openraft's own type gives.
 ///
 /// # Errors
-/// There are too many, or an entry names voters of whom it does not say where they are.
+/// There are too many, or an entry names voters without addresses.
 pub(super) fn append<'de, D: Deserializer<'de>>(from: D) -> Result<AppendRequest, D::Error> {
     let append = Append::deserialize(from)?;
     let entries = append.entries.0.into_iter().map(WireEntry::validate);

@@ -1,8 +1,8 @@
-//! Whether a message makes sense before anybody acts on it: it belongs on its connection, speaks
-//! for its sender only, and holds nothing that the log or openraft could not live with.
+//! Validates a message before the node acts on it: it belongs on its connection, speaks for its sender
+//! only, and holds nothing that the log or openraft could not live with.
 //!
-//! The library takes what a server of the cluster says for true, and panics, or keeps it for good,
-//! where no server could have said it. So what no server can say ends here.
+//! openraft takes what a server of the cluster says for true, and panics, or keeps it for good, where
+//! no server could have said it. So what no server can say ends here.
 //!
 //! **Invariant**: what gets through makes no term and no index overflow, here or anywhere later.
 //! **Invariant**: no command gets through of which no release could make anything.
@@ -21,10 +21,10 @@ use crate::raft::types::{
 };
 use crate::store::stored::{self, StoredError};
 
-/// Terms that another server may be ahead. A term is an election, so nobody gets there.
+/// Terms that another server may be ahead. Each term takes an election, so no cluster gets there.
 pub(super) const TERMS_AHEAD_MAX: u64 = 1 << 32;
-/// Terms that a candidate may be ahead: whoever believes one goes there with it. Much less than the
-/// others, so that it takes many of these until somebody who was away cannot follow any more.
+/// Terms that a candidate may be ahead: a voter adopts its term. Much less than for leaders, so that
+/// it takes many such jumps until an absent server cannot follow any more.
 const CANDIDATE_TERMS_AHEAD_MAX: u64 = 1 << 16;
 /// Positions that another server may be ahead: a server that is new is behind by the whole log, which
 /// is not longer in centuries.
@@ -69,7 +69,7 @@ pub(super) fn check(
 /// release could. It will have to apply them: what it cannot read would stop it.
 ///
 /// # Errors
-/// `InvalidData`: nobody could.
+/// `InvalidData`: no release could read them.
 pub(super) fn validate_commands(commands: &[Proposal]) -> io::Result<Result<(), String>> {
     for Proposal(command) in commands {
         match stored::decode(command) {
@@ -81,7 +81,7 @@ pub(super) fn validate_commands(commands: &[Proposal]) -> io::Result<Result<(), 
     Ok(Ok(()))
 }
 
-/// Who says it, to whom.
+/// The sender of a message, with the receiver's newest term and index.
 struct Sender {
     id: ServerId,
     newest: Newest,
@@ -108,7 +108,7 @@ impl Sender {
             })
     }
 
-    /// Leaders do not go back, so neither does a log, and nothing in it is later than who sends it.
+    /// Validates positions: their leaders never go back, and none is later than the sender.
     fn log<'a>(
         &self,
         vote: &Vote,

@@ -1,4 +1,4 @@
-//! What openraft asks of another server.
+//! Sends the requests of openraft to another server.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -38,7 +38,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(300);
 
 type AppendOutcome = Result<StreamAppendResult<Types>, Failure>;
 
-/// One server, as the library sees it.
+/// One server, as openraft sees it.
 pub(in crate::raft) struct Client {
     /// Where entries go.
     pub(super) append: Arc<Target>,
@@ -194,8 +194,8 @@ impl RaftNetworkV2<Types> for Client {
 struct Pipe<S> {
     input: Option<S>,
     target: Arc<Target>,
-    /// Opened for the first request: the library pauses before it gives that, and nowhere else,
-    /// after a server could not be reached.
+    /// Opened for the first request: openraft pauses before it gives that, and nowhere else, after a
+    /// server could not be reached.
     link: Option<Arc<Link>>,
     /// Parts of a long request that are still to be sent.
     parts: VecDeque<AppendRequest>,

@@ -33,10 +33,10 @@ const SNAPSHOT_QUEUE: usize = PARTS_IN_FLIGHT_MAX + 4;
 /// Longest wait until the system takes the answers.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Longest wait for the first request: who connects has something to ask.
+/// Longest wait for the first request: a server connects only when it has one.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest wait for the next one, of those who are no servers of the cluster. Servers keep their
-/// connections: one that closes just as it is used may lose the command of a client.
+/// Longest wait for the next request of a peer outside the cluster. Servers keep their connections:
+/// one that closes just as it is used may lose the command of a client.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A request under way: its number, octets and answer.
@@ -187,7 +187,7 @@ impl Connection {
     /// Whether this may be done, beyond making sense; else why not.
     ///
     /// # Errors
-    /// `InvalidData`: whoever asks is out of place by now, or asks for what nobody could do.
+    /// `InvalidData`: the sender is in another cluster by now, or sends an unreadable command.
     fn permit(&mut self, request: &Request) -> io::Result<Result<(), String>> {
         if let Request::Propose(commands) = request {
             return validate_commands(commands);
@@ -238,7 +238,7 @@ impl Connection {
     }
 }
 
-/// Whether entries were taken: who sent them leads.
+/// Whether entries were taken, which shows that their sender leads.
 fn is_taken(response: &Response) -> bool {
     use openraft::raft::AppendEntriesResponse::{PartialSuccess, Success};
     matches!(response, Response::Append(Success | PartialSuccess(_)))

@@ -27,7 +27,7 @@ const PREFIX: usize = 4;
 const ROOM: usize = 16 << 10;
 /// Unit of the memory that all strangers share. What is shorter is not counted.
 const CHUNK: usize = 64 << 10;
-/// Octets of messages that are being received of those who are no servers of the cluster.
+/// Octets of unfinished messages from peers outside the cluster.
 const STRANGERS_OCTETS_MAX: usize = 256 << 20;
 /// Of which one address may have so many.
 const STRANGERS_OF_ADDRESS_OCTETS_MAX: usize = 64 << 20;
@@ -40,16 +40,16 @@ pub(super) fn strangers_room() -> Shares {
     )
 }
 
-/// Reads messages; what has come of one is kept while nobody waits.
+/// Reads messages; a partial one is kept between calls.
 #[derive(Debug)]
 pub(super) struct FrameReader<R> {
     inner: R,
     kept: BytesMut,
     /// Longest message that is accepted.
     pub(super) octets_max: usize,
-    /// When the message that is being received began; moved on while nobody could read.
+    /// When the message that is being received began; moved on while reading was paused.
     began: Option<Instant>,
-    /// Where memory for messages is taken from; `None` for those who may have what they need.
+    /// The budget for unfinished messages; `None` for servers of the cluster.
     pub(super) share: Option<Share>,
     held: Option<Reservation>,
 }
@@ -67,7 +67,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         }
     }
 
-    /// For so long nobody has read, which is not the sender's fault.
+    /// Extends the deadline by the time for which this side did not read.
     pub(super) fn pause(&mut self, paused: Duration) {
         self.began = self.began.map(|began| began + paused);
     }

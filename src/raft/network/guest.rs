@@ -15,7 +15,7 @@ use crate::raft::types::ServerId;
 /// How long a vote of a server without a cluster binds it to that of the candidate.
 const COURTED: Duration = Duration::from_secs(30);
 
-/// Who has been let in.
+/// The peer of an admitted connection.
 pub(super) struct Guest {
     pub(super) purpose: Purpose,
     pub(super) from: ServerId,

@@ -3,8 +3,9 @@
 //! The caller sends random octets, the server answers with what it says of itself and an
 //! HMAC-SHA-256 (RFC 2104) over both, whose key is the cluster's id.
 //!
-//! **Invariant**: a proof holds for one call, one server and one address. Whoever passes a challenge
-//! on to the true server gets a proof for that server's own address, which helps nobody elsewhere.
+//! **Invariant**: a proof holds for one call, one server and one address. An attacker that relays a
+//! challenge to the true server gets a proof for that server's own address, which is useless
+//! elsewhere.
 
 use std::io;
 

@@ -1,7 +1,7 @@
 //! A connection to a server that has welcomed this one: requests and their answers, many at a time.
 //!
-//! **Invariant**: a request has its answer, or learns that the connection is gone; whoever waits no
-//! longer leaves nothing behind but its number.
+//! **Invariant**: a request has its answer, or learns that the connection is gone; a caller that gives
+//! up leaves nothing behind but its number.
 //! **Invariant**: a server that is silent while it owes an answer is asked whether it is there, and
 //! left if it does not say so.
 
@@ -36,7 +36,7 @@ const WRITE_OCTETS: usize = 256 << 10;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a silent server is noticed.
 const TICK: Duration = Duration::from_millis(250);
-/// Number of requests whose answer nobody waits for.
+/// The number of pings, whose answers no caller awaits.
 const NOBODY: u64 = 0;
 
 pub(super) type LinkReader = FrameReader<ReadHalf<Box<dyn Octets>>>;
@@ -240,7 +240,7 @@ impl Shared {
         if let Some(term) = message.body.term() {
             within("term", term, waiting.term.unwrap_or(0), TERMS_AHEAD_MAX)?;
         }
-        // Who does not wait any more has no need of it.
+        // The caller may have given up.
         drop(waiting.answer.send(message.body));
         Ok(())
     }
@@ -251,7 +251,7 @@ impl Shared {
             .is_some_and(|all| !all.is_empty())
     }
 
-    /// Whoever waits learns that it is over.
+    /// Fails all waiting callers.
     fn close(&self) {
         self.closed.cancel();
         self.places.close();
@@ -259,7 +259,7 @@ impl Shared {
     }
 }
 
-/// Asks whether anybody is there. Where there is no room, a request is about to ask the same.
+/// Sends a ping. Where there is no room, a request is about to ask the same.
 fn ping(outgoing: &mpsc::WeakSender<Vec<u8>>) {
     if let (Some(outgoing), Ok(frame)) = (outgoing.upgrade(), encode(NOBODY, &Request::Ping)) {
         drop(outgoing.try_send(frame));

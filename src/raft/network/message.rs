@@ -1,4 +1,4 @@
-//! What servers say to each other, and its octets (postcard).
+//! The messages between servers, and their octets (postcard).
 //!
 //! The first message each way begins with the version of all others, so that it can be read by
 //! servers of every version.
@@ -46,7 +46,7 @@ pub(super) enum Purpose {
     Asks,
     /// Only whether the server is in a cluster.
     Inquiry,
-    /// Only who the server is, with a proof for those who know its cluster.
+    /// Only the server's identity, with a proof for callers that know its cluster.
     Identity(Challenge),
 }
 
@@ -62,27 +62,27 @@ impl Purpose {
     }
 }
 
-/// First message of who connects.
+/// First message of the caller.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Hello {
-    /// Cluster of who connects; `None` before it has one.
+    /// The caller's cluster; `None` before it has one.
     pub(super) cluster: Option<u128>,
-    /// Who connects.
+    /// The caller.
     pub(super) from: ServerId,
-    /// Who it takes the other side for; `None` if it knows an address only.
+    /// The server that the caller expects; `None` if it knows an address only.
     pub(super) to: Option<ServerId>,
-    /// What for.
+    /// The purpose of the connection.
     pub(super) purpose: Purpose,
 }
 
-/// First message of who is connected to.
+/// First message of the called server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Welcome {
     /// Requests may come.
     Accepted {
-        /// Who it is.
+        /// Its id.
         id: ServerId,
-        /// Its cluster, for those who have told theirs.
+        /// Its cluster, if the caller has told its own.
         cluster: Option<u128>,
         /// Whether it has a log.
         initialized: bool,
@@ -107,10 +107,10 @@ pub(super) struct Envelope<T> {
     pub(super) body: T,
 }
 
-/// What is asked.
+/// A request of one server to another.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Request {
-    /// Whether anybody is there: answered at once, whatever else is under way.
+    /// A sign of life is wanted: answered at once, whatever else is under way.
     Ping,
     /// Entries, or a heartbeat.
     Append(#[serde(deserialize_with = "bounded::append")] AppendRequest),
@@ -192,7 +192,7 @@ impl Response {
     }
 }
 
-/// What is answered.
+/// The answer to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Response {
     Pong,
@@ -293,7 +293,7 @@ pub(super) fn put_first<T: Serialize>(version: u16, message: &T) -> io::Result<V
     Ok(out)
 }
 
-/// What the first message of the other side is.
+/// The first message of the other side, if its version is known.
 #[derive(Debug)]
 pub(super) enum First<T> {
     /// A message of this version.

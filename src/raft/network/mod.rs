@@ -1,9 +1,9 @@
-//! What servers say to each other on 8300 (first octet 0x48).
+//! The connections between servers on 8300 (first octet 0x48).
 //!
-//! Owns the octets, the connections and their bounds; what a message means is the consensus
-//! library's, on one side, and the node's behind [`Answers`], on the other. Entries, heartbeats
-//! with votes, snapshots, and what followers ask the leader have connections of their own, so that
-//! none waits behind another. The first message each way says who speaks to whom, in which cluster.
+//! Owns the octets, the connections and their bounds; what a message means is openraft's, on one side,
+//! and the node's behind [`Answers`], on the other. Entries, heartbeats with votes, snapshots, and
+//! what followers ask the leader have connections of their own, so that none waits behind another. The
+//! first message each way names both servers and their cluster.
 //!
 //! **Invariant**: network input never panics, takes no memory for what it only announces, and waits
 //! no longer than there is a deadline.

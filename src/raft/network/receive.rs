@@ -31,7 +31,7 @@ pub(super) struct Receiver {
 }
 
 impl Receiver {
-    /// Receives until nothing is to come, or nobody wants to know.
+    /// Receives until the connection ends.
     pub(super) async fn receive(
         self,
         mut requests: mpsc::Receiver<Envelope<Request>>,

@@ -1,10 +1,10 @@
-//! Takes other servers' connections in: who they are, and whether they belong here.
+//! Accepts the connections of other servers, if they belong here.
 //!
-//! **Invariant**: who has not said who it is, or asks for nothing then, within the time for it is
-//! closed and counted, and has held no more than one short message.
-//! **Invariant**: places go by address, and those of servers of the cluster are their own: nobody
-//! takes them by telling other ids.
-//! **Invariant**: the id of this server's cluster is told to nobody who does not know it.
+//! **Invariant**: a connection without a hello or a first request in time is closed and counted, and
+//! has held no more than one short message.
+//! **Invariant**: places go by address, and those of servers of the cluster are their own: a false id
+//! takes none of them.
+//! **Invariant**: the id of this server's cluster is told only to callers that know it.
 
 use std::collections::HashSet;
 use std::io::ErrorKind;
@@ -31,11 +31,11 @@ use crate::task::Tasks;
 
 /// Longest wait for the first message, and until the answer to it is written.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// Connections that have not said who they are.
+/// Connections that have not sent their hello.
 const STRANGERS_MAX: usize = 128;
 /// Of which one address may have so many.
 const STRANGERS_OF_ADDRESS_MAX: usize = 32;
-/// Connections of those who are no servers of the cluster, or not yet.
+/// Connections of peers that are no servers of the cluster, or not yet.
 const GUESTS_MAX: usize = 128;
 /// Of which one address may have so many.
 const GUESTS_OF_ADDRESS_MAX: usize = 32;
@@ -62,7 +62,7 @@ pub(super) struct Server {
     told: Mutex<HashSet<IpAddr>>,
 }
 
-/// Why a connection is closed, with what both sides are told.
+/// The reason to close a connection, with the text that both sides get.
 struct Rejection(Refusal, String);
 
 impl Server {
@@ -119,7 +119,7 @@ impl Server {
         Ok(())
     }
 
-    /// What the server says to whoever is let in for this purpose.
+    /// Makes the welcome for a caller that is admitted for this purpose.
     fn accept(&self, purpose: Purpose) -> std::io::Result<Welcome> {
         let cluster = self.answers.cluster();
         let initialized = self.answers.is_initialized() || self.courted.is_bound();
@@ -162,7 +162,7 @@ impl Server {
         }
     }
 
-    /// Whether who connects belongs here; its place then.
+    /// Gives the caller a place, if it belongs here.
     fn admit(&self, hello: &Hello, address: IpAddr) -> Result<Guest, Rejection> {
         let Hello { from, purpose, .. } = *hello;
         if let Some(to) = hello.to.filter(|to| *to != self.id) {
@@ -195,9 +195,9 @@ impl Server {
         })
     }
 
-    /// The cluster that this server has to enter before it is in one with who connects. A founder
-    /// has an id for its cluster before it asks for a vote, so nobody without one has anything to
-    /// say here but to ask whether there is a cluster.
+    /// Gives the caller's cluster, if this server has yet to enter it. A founder has an id for its
+    /// cluster before it asks for a vote, so a caller without one may only ask whether there is a
+    /// cluster.
     fn joining(&self, hello: &Hello) -> Result<Option<u128>, Rejection> {
         let (from, purpose) = (hello.from, hello.purpose);
         match (hello.cluster, self.answers.cluster()) {

@@ -1,4 +1,4 @@
-//! Requests of a moderate length: the library bounds the number of entries, not their octets.
+//! Requests of a moderate length: openraft bounds the number of entries, not their octets.
 
 use openraft::EntryPayload;
 
@@ -9,10 +9,10 @@ use crate::raft::types::{AppendRequest, Entry, LogId};
 const ENTRIES_OCTETS: usize = 1 << 20;
 /// What an entry takes beside its command, about.
 const AROUND: usize = 64;
-/// What a server takes in an entry that says who the servers are, about.
+/// Octets of one server in a membership entry, about.
 const OF_SERVER: usize = 128;
 
-/// The same entries in requests that follow each other; at least one.
+/// Splits a request into consecutive ones of moderate length; at least one.
 pub(super) fn split(request: AppendRequest) -> Vec<AppendRequest> {
     let few = request.entries.len() <= ENTRIES_MAX;
     if few && request.entries.iter().map(octets).sum::<usize>() <= ENTRIES_OCTETS {

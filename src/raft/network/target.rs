@@ -1,7 +1,7 @@
 //! Connections to one server for one purpose: opened when they are needed, one at a time.
 //!
-//! **Invariant**: a dial goes on when nobody waits for it any more: who asks with a short patience
-//! finds the connection the next time.
+//! **Invariant**: a dial goes on after its callers have timed out, so that their next attempt finds
+//! the connection.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -31,7 +31,7 @@ const WELCOME_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Opens connections to servers.
 pub(super) struct Dialler {
-    /// Who this server is.
+    /// The id of this server.
     pub(super) id: ServerId,
     /// Its cluster.
     pub(super) cluster: watch::Receiver<Option<u128>>,
@@ -41,7 +41,7 @@ pub(super) struct Dialler {
     pub(super) tasks: Tasks,
 }
 
-/// A connection on which both sides have said who they are.
+/// A connection after the hello and the welcome.
 pub(super) struct GreetedConnection {
     reading: LinkReader,
     writing: LinkWriter,
@@ -72,7 +72,7 @@ impl Dialler {
         met
     }
 
-    /// Asks the server there who it is. It is told neither this server's cluster nor a proof.
+    /// Asks the server there for its identity. It is told neither this server's cluster nor a proof.
     ///
     /// # Errors
     /// It cannot be reached, does not answer, or another server is there.
@@ -265,8 +265,8 @@ impl Target {
     }
 
     /// Looks for the server where the log has it, and at the same time where gossip has it.
-    /// **Invariant**: gossip's word is a hint. Who answers there must prove that it is the server
-    /// before it is told of the cluster.
+    /// **Invariant**: gossip's word is a hint. The peer there must prove that it is the server before
+    /// it is told of the cluster.
     async fn meet(&self) -> Result<(GreetedConnection, bool), AskError> {
         let dialler = &self.dialler;
         let known = *lock(&self.known);

@@ -1,4 +1,4 @@
-//! What other servers get to hear from this one.
+//! Answers the requests of other servers.
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -35,7 +35,7 @@ impl Answers for Node {
         let (vote, committed) = (request.vote, request.leader_commit);
         let answer = self.core.library.append_entries(request).await;
         let answer = answer.map_err(failed)?;
-        // Whoever is outdated is no leader.
+        // A sender with an older vote is no leader.
         if !matches!(answer, AppendResponse::HigherVote(_)) {
             *lock(&self.core.heard) = Some(clock::now());
             let metrics = self.core.library.metrics();
@@ -56,7 +56,7 @@ impl Answers for Node {
             return Err(failed("this server has yet to get what is committed"));
         }
         let library = &self.core.library;
-        // It would get the votes of those who hear a leader.
+        // A transfer wins even the votes of servers that hear a leader.
         if request.leadership_transfer && !self.core.is_voter(request.vote.leader_id.node_id) {
             return Err(failed("no voter, to which nobody hands the lead"));
         }
@@ -92,7 +92,7 @@ impl Answers for Node {
         self.kept.forget_checked();
         Kept::discard(&image);
         let installed = installed.map_err(failed)?;
-        // Whoever is outdated is no leader.
+        // A sender with an older vote is no leader.
         if installed.vote == vote {
             *lock(&self.core.heard) = Some(clock::now());
         }
@@ -110,7 +110,7 @@ impl Answers for Node {
     async fn propose(&self, commands: Vec<Bytes>) -> Vec<Result<Outcome, ProposeError>> {
         let limit = self.core.deadline;
         let error = |fate| match fate {
-            // Whoever asks waits for another leader.
+            // The follower waits for another leader.
             SubmitError::NotLeading | SubmitError::Stopped | SubmitError::NoRoom => {
                 ProposeError::NoLeader
             }
@@ -174,9 +174,9 @@ impl Node {
         Ok(())
     }
 
-    /// While the disk is full nothing new is taken in. The library would keep each message, also one
-    /// without entries, until what came before it lasts; and what it applies meanwhile would be on
-    /// no disk here.
+    /// While the disk is full nothing new is taken in. openraft would keep each message, also one
+    /// without entries, until what came before it lasts; and what it applies meanwhile would be on no
+    /// disk here.
     fn check_room(&self) -> Result<(), NodeFailure> {
         if self.core.is_full() {
             return Err(failed("the disk of this server is full"));
@@ -184,11 +184,11 @@ impl Node {
         Ok(())
     }
 
-    /// The library takes entries that no leader can have for a reason to cut off what is committed.
+    /// openraft takes entries that no leader can have for a reason to cut off what is committed.
     fn validate_entries(&self, request: &AppendRequest) -> Result<(), NodeFailure> {
         let metrics = self.core.library.metrics();
         let metrics = metrics.borrow_watched();
-        // Whoever is outdated is told so, and not what is wrong with the entries.
+        // Validate only the entries of a current leader; openraft itself rejects an older vote.
         let Some(committed) = metrics
             .local_committed
             .filter(|_| request.vote >= metrics.vote)
@@ -203,8 +203,8 @@ impl Node {
         Err(failed("the entries contradict what is committed"))
     }
 
-    /// The library takes a snapshot that no leader can have for a reason to stop for good, and one
-    /// that cannot be read when it is installed as well.
+    /// openraft takes a snapshot that no leader can have for a reason to stop for good, and one that
+    /// cannot be read when it is installed as well.
     async fn validate_snapshot(
         &self,
         vote: &Vote,

@@ -1,4 +1,4 @@
-//! Who the servers are: the first ones, and each change of them; who leads on purpose.
+//! Founds the cluster, changes its servers, and hands over the lead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -70,8 +70,8 @@ impl Node {
         .await
     }
 
-    /// Runs `work` on the thread of the library: it goes on though the caller gives up, and its
-    /// timers are those of the library.
+    /// Runs `work` on the thread of openraft: it goes on though the caller gives up, and its timers
+    /// are those of openraft.
     pub(in crate::raft) async fn change_on_thread<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T, ChangeError>> + Send + 'static,
@@ -80,8 +80,7 @@ impl Node {
         done.unwrap_or_else(|| Err(failed("this server stops")))
     }
 
-    /// Does `work` by the clock of the library's thread, whoever waits for it; `None` if that has
-    /// ended.
+    /// Runs `work` on the thread of openraft, by its clock; `None` if that thread has ended.
     pub(in crate::raft) async fn on_thread<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,

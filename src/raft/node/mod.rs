@@ -1,12 +1,11 @@
 //! One server's part: openraft with its log, its state machine and its thread.
 //!
-//! Owns the start and the end of all that; `observe` tells others what goes on, `answers` is what
-//! other servers get to hear, `reads` finds out how fresh a read must be, `change` says who the
-//! servers are.
+//! Owns the start and the end of all that; `observe` publishes the status, `answers` serves other
+//! servers, `reads` finds out how fresh a read must be, `change` changes the servers.
 //!
-//! **Invariant**: the library runs on a thread of its own. Elections hang on its heartbeats, and a
-//! runtime that is busy with HTTP would send them late; here the scheduler of the system gives it
-//! its turn beside any number of busy threads.
+//! **Invariant**: openraft runs on a thread of its own. Elections hang on its heartbeats, and a
+//! runtime that is busy with HTTP would send them late; here the scheduler of the system gives it its
+//! turn beside any number of busy threads.
 
 mod answers;
 mod change;
@@ -41,11 +40,11 @@ pub(super) struct Node {
     peer: Peer,
     kept: Kept,
     reads: reads::Reads,
-    /// The thread of the library.
+    /// The thread of openraft.
     runtime: tokio::runtime::Handle,
-    /// Held by whoever changes who the servers are.
+    /// Held during a change of the servers.
     changing: Arc<tokio::sync::Mutex<()>>,
-    /// Until then this server votes for nobody.
+    /// Until then this server gives no vote.
     votes_from: Option<Instant>,
     /// Ends the thread.
     running: DropGuard,

@@ -1,4 +1,4 @@
-//! Watches the library and tells what it does: the status for everybody, figures for people.
+//! Watches openraft, and publishes the status and the metrics.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,7 +22,7 @@ use crate::raft::status::{Role, Server, Status};
 use crate::raft::types::Types;
 use crate::types::Index;
 
-/// Starts the tasks on the thread of the library, with which they end.
+/// Starts the tasks on the thread of openraft, with which they end.
 pub(super) fn start(core: &Core, told: ApplyProgress, metrics: &Metrics) {
     show(&core.status, metrics);
     let log = core.log.clone();
@@ -58,7 +58,7 @@ async fn leave_lead(core: Core) {
 }
 
 /// Asks for a snapshot when enough octets were applied, and for the log to be made shorter where it
-/// has too many behind one; the library counts the entries.
+/// has too many behind one; openraft counts the entries.
 async fn bound_log(core: Core, told: ApplyProgress) {
     let library = &core.library;
     loop {
@@ -104,15 +104,15 @@ struct Observer {
 }
 
 impl Observer {
-    /// Until the library ends.
+    /// Until openraft ends.
     async fn run(self) {
         let mut all = self.core.library.metrics();
         let mut server = self.core.library.server_metrics();
         let mut applied = self.core.applied.subscribe();
         loop {
-            // Positions and contact are looked at now and then; who leads, at once. A leader that
-            // nobody has confirmed yet waits for that alone.
-            // Nobody waits to hear that there is something to be read.
+            // Positions and contact are polled; a new leader shows at once. An unconfirmed leader
+            // looks at each change, to see its quorum early. The first applied entry shows at once
+            // too, since reads wait for it.
             let unconfirmed = self.look();
             let empty = self.core.status.borrow().applied == Index::ZERO;
             let pause = tokio::time::sleep(self.core.timers.heartbeat);
@@ -133,10 +133,10 @@ impl Observer {
         self.tell(status);
     }
 
-    /// Logs why the library has ended, unless it was asked to.
+    /// Logs why openraft has ended, unless it was asked to.
     async fn log_end(&self) {
-        // Its figures no longer tell, but a question is answered with the cause. The library logs
-        // each question to a server that has stopped as an error of its own, which it is not.
+        // Its figures no longer tell, but a question is answered with the cause. openraft logs each
+        // question to a server that has stopped as an error of its own, which it is not.
         let asked = self.core.library.is_initialized();
         let Err(cause) = asked.with_subscriber(Dispatch::none()).await else {
             return;
@@ -149,7 +149,7 @@ impl Observer {
         }
     }
 
-    /// Tells what the library says of itself now. Whether it leads without being sure of it.
+    /// Tells what openraft says of itself now. Whether it leads without being sure of it.
     fn look(&self) -> bool {
         let metrics = self.core.library.metrics().borrow_watched().clone();
         let status = self.status(&metrics);
@@ -211,8 +211,8 @@ impl Observer {
         }
     }
 
-    /// Wakes whoever waits for a change, but not for positions and contact alone, unless it is the
-    /// first position.
+    /// Publishes the status. Positions and contact alone wake no subscriber, except for the first
+    /// position.
     fn tell(&self, status: Status) {
         self.core.status.send_if_modified(|told| {
             if status.leader != told.leader {
@@ -231,12 +231,11 @@ impl Observer {
         });
     }
 
-    /// Logs who leads now. Elections are rare, and the first thing to look for when writes failed.
+    /// Logs the new leader. Elections are rare, and the first thing to look for when writes failed.
     fn log_leader(&self, status: &Status) {
         let term = status.term;
         let Some(leader) = status.leader else {
-            // Of one that has stopped there is more to say, or nothing; whoever leaves is told no
-            // more who leads.
+            // A stop is logged elsewhere, and a server that leaves is not told of leaders any more.
             if status.role != Role::Stopped && !self.core.leaving.load(Ordering::Relaxed) {
                 tracing::warn!("no server leads, term {term}: writes wait, DNS goes on");
             }

@@ -1,7 +1,6 @@
 //! How fresh a read must be: the position that it has to see, from the leader.
 //!
-//! **Invariant**: a round serves only those who asked before it began; whoever asks while one is
-//! under way shares the next.
+//! **Invariant**: a round serves only the reads that came before it began; later ones share the next.
 
 use std::time::Duration;
 
@@ -23,7 +22,7 @@ const WAITING_MAX: usize = 8_192;
 
 type PendingRead = oneshot::Sender<Result<Index, FreshError>>;
 
-/// Whoever waits for a round, by what it is for.
+/// The reads that wait for a round, by consistency.
 #[derive(Debug)]
 pub(super) struct Reads {
     leased: mpsc::Sender<PendingRead>,
@@ -31,7 +30,7 @@ pub(super) struct Reads {
 }
 
 impl Reads {
-    /// Starts the tasks on the thread of the library, with which they end.
+    /// Starts the tasks on the thread of openraft, with which they end.
     pub(super) fn start(core: &Core) -> Self {
         let start = |consistency| {
             let (queue, waiting) = mpsc::channel(WAITING_MAX);
@@ -58,7 +57,7 @@ async fn serve(core: Core, consistency: Consistency, mut queue: mpsc::Receiver<P
 }
 
 impl Core {
-    /// Asks whoever leads, once.
+    /// Asks the leader once.
     async fn round(&self, consistency: Consistency) -> Result<Index, FreshError> {
         match self.way() {
             Destination::Here => self.read_index(consistency).await,

@@ -24,10 +24,10 @@ use crate::task::Tasks;
 use super::storage::{Storage, log_error};
 use super::{Node, observe, reads};
 
-/// Longest time for the library to end.
+/// Longest time for openraft to end.
 const END: Duration = Duration::from_secs(5);
 
-/// Longest time for the library to tell what it has read.
+/// Longest time for openraft to tell what it has read.
 const TELL: Duration = Duration::from_secs(10);
 
 /// A network over which openraft can send entries, votes and snapshots.
@@ -129,8 +129,8 @@ async fn open(
     let library = Library::new(config.id, library_config, network, log.clone(), machine);
     let library = library.await.map_err(log_error)?;
     library.runtime_config().elect(recall.is_whole());
-    // It tells what it has read of the log only once it runs: whoever asks who the servers are, as
-    // soon as this one has started, must not hear of none.
+    // openraft reports the log only once it runs. Wait for that, or a caller would see no servers
+    // right after the start.
     if let Some(last) = last {
         let wait = library.wait(Some(TELL));
         let told = |metrics: &RaftMetrics<Types>| metrics.last_log_index >= Some(last.index);
@@ -154,8 +154,8 @@ async fn open(
     };
     observe::start(&core, told, metrics);
     let (proposer, porter) = proposer::start(&config.bounds, core.clone(), metrics);
-    // Whoever was a part of a cluster may have promised a leader, just before it ended, to vote for
-    // nobody else during the lease.
+    // Just before it ended, this server may have promised a leader to give no other vote during the
+    // lease.
     let promised = log.has_promised();
     let node = Node {
         reads: reads::Reads::start(&core),

@@ -1,4 +1,4 @@
-//! What a server has kept, open before it meets others: its log and its newest snapshot.
+//! Opens a server's log and newest snapshot before it meets others.
 
 use std::path::Path;
 
@@ -11,8 +11,8 @@ use crate::raft::snapshots::{Kept, LoadedSnapshot};
 use crate::raft::{Config, StartError};
 use crate::task::Tasks;
 
-/// The log and the newest snapshot of a server that has not started yet. Nobody else can open them
-/// meanwhile.
+/// The log and the newest snapshot of a server that has not started yet. No other process can open
+/// them meanwhile.
 #[derive(derive_more::Debug)]
 #[debug("Storage {{ .. }}")]
 pub struct Storage {

@@ -67,11 +67,11 @@ struct QueuedCommand {
     caller: Caller,
 }
 
-/// Who waits for an outcome, and gets an answer whatever happens.
+/// A caller that waits for an outcome; it gets an answer whatever happens.
 #[derive(Debug)]
 struct Caller {
     answer: Option<oneshot::Sender<Result<Outcome, SubmitError>>>,
-    /// Whether the command was given to somebody, so that it may have been carried out.
+    /// Whether the command was given to a leader, so that it may have been carried out.
     sent: bool,
 }
 
@@ -126,7 +126,7 @@ impl ForwardInbox {
     }
 }
 
-/// Starts the queue on the thread of the library, with which it ends.
+/// Starts the queue on the thread of openraft, with which it ends.
 pub(super) fn start(bounds: &Bounds, core: Core, metrics: &Metrics) -> (Proposer, ForwardInbox) {
     let (queue, queued) = mpsc::channel(bounds.queue_length_max);
     let (porter, brought) = mpsc::channel(BROUGHT_MAX);

@@ -15,7 +15,7 @@ const FORMAT: u16 = 1;
 /// Thousands of servers fit; the length is checked before anything is allocated.
 const BODY_OCTETS_MAX: u32 = 1 << 20;
 
-/// Why a head cannot be read. The snapshot is of no use.
+/// Failure to read the head. The snapshot is of no use.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::raft) enum HeaderError {
     /// The file is cut, or cannot be read.
@@ -118,7 +118,7 @@ fn put_count(out: &mut Vec<u8>, count: usize) -> io::Result<()> {
     Ok(())
 }
 
-/// What is left of a body.
+/// The unread rest of a body.
 struct Fields<'a>(&'a [u8]);
 
 impl Fields<'_> {

@@ -34,7 +34,7 @@ pub(super) enum Image {
     Disk(Arc<PathBuf>),
 }
 
-/// Why a snapshot cannot be read.
+/// Failure to read a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ImageError {
     /// The file cannot be opened.
@@ -131,7 +131,7 @@ struct Partial {
 impl Partial {
     fn create(path: PathBuf) -> io::Result<Self> {
         let mut options = File::options();
-        // It has what the log has, and is read by nobody else either.
+        // It holds the same data as the log, so it is as private.
         options.write(true).create(true).truncate(true).mode(0o600);
         Ok(Self {
             file: options.open(&path)?,
@@ -173,7 +173,7 @@ impl io::Write for PartialSnapshot {
 }
 
 impl PartialSnapshot {
-    /// One in memory, that anybody may write.
+    /// Makes one in memory, without a bound.
     #[cfg(test)]
     pub(super) fn in_memory() -> Self {
         Self {

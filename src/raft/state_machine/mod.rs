@@ -1,10 +1,10 @@
 //! The end of the log: hands what is committed to the catalog's one writer, in batches, and makes and
 //! takes in snapshots.
 //!
-//! Owns what is applied here; `thread` has the catalog's writer on a thread of its own, since
-//! applying is pure computation that must hold up nobody. What lasts is the log and the snapshots:
-//! the catalog itself is in memory, so a start reads the newest snapshot and applies the log behind
-//! it (`recovery`).
+//! Owns what is applied here; `thread` has the catalog's writer on a thread of its own, since applying
+//! is pure computation that must hold up no other task. What lasts is the log and the snapshots: the
+//! catalog itself is in memory, so a start reads the newest snapshot and applies the log behind it
+//! (`recovery`).
 //!
 //! **Invariant**: a batch is published whole, then its index, then its outcomes.
 //! **Invariant**: an entry that cannot be applied stops Raft on this server with nothing of its
@@ -50,7 +50,7 @@ const ROOM_PAUSE_MIN: Duration = Duration::from_secs(1);
 /// Longest such pause.
 const ROOM_PAUSE_MAX: Duration = Duration::from_secs(300);
 
-/// What the state machine tells others.
+/// The progress and the metrics of the state machine.
 #[derive(Clone, Debug)]
 pub(super) struct ApplyProgress {
     /// Position up to which everything is applied and published.
@@ -207,7 +207,7 @@ impl RaftStateMachine<Types> for StateMachine {
                 last_log_id: self.applied,
                 last_membership: self.membership.clone(),
             },
-            // The same instant as `applied`: nothing is applied while this runs.
+            // Matches `applied`, since nothing is applied while this runs.
             state: self.thread.state().await,
             kept: self.kept.clone(),
             told: self.told.clone(),
@@ -278,8 +278,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
     }
 }
 
-/// Does something with the disk, again and again while there is no room: the library would stop for
-/// good.
+/// Does something with the disk, again and again while there is no room: openraft would stop for good.
 async fn with_room<T: Send + 'static>(
     work: Arc<impl Fn() -> io::Result<T> + Send + Sync + 'static>,
 ) -> io::Result<T> {

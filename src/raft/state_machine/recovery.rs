@@ -1,5 +1,5 @@
 //! A start: the newest snapshot, and behind it the log as far as it is known to be committed, before
-//! the library begins. That would apply the same entries a few at a time, and publish each time.
+//! openraft begins. That would apply the same entries a few at a time, and publish each time.
 //!
 //! The log is read, checked and decoded while what was read before is applied on another thread.
 
@@ -58,7 +58,7 @@ pub(in crate::raft) async fn recover(
     let applying = tokio::task::spawn_blocking(move || apply(writer, state, queue));
     let read = read(log, committed, &mut position, &portions).await;
     drop(portions);
-    // Where both fail, the reading did because nobody was left to apply.
+    // If both fail, the failure to apply is the cause.
     let writer = applying.await.map_err(io::Error::other)??;
     read.map(|()| (writer, position))
 }

@@ -18,7 +18,7 @@ use super::recovery::decode;
 #[derive(Debug)]
 pub(super) struct CommittedEntry {
     pub(super) index: Index,
-    /// A command in its stored form; none for entries that are the library's own.
+    /// A command in its stored form; none for entries that are openraft's own.
     pub(super) command: Option<Bytes>,
 }
 
@@ -45,7 +45,7 @@ impl ApplyThread {
     /// # Errors
     /// The system refuses a thread.
     pub(super) fn start(writer: Writer, told: ApplyProgress, tasks: &Tasks) -> io::Result<Self> {
-        // Whoever hands out work waits for its end: there is never more than one.
+        // The state machine awaits each piece of work, so there is never more than one.
         let (work, mut queue) = mpsc::channel(1);
         let mut applier = Applier { writer, told };
         tasks.spawn_thread("herald-apply", move || {
@@ -93,7 +93,7 @@ struct Applier {
 
 impl Applier {
     fn work(&mut self, work: Work) {
-        // Whoever has gone away does not want the answer.
+        // The caller may have gone.
         match work {
             Work::Apply(batch, answer) => drop(answer.send(self.apply(batch))),
             Work::Install(index, state, answer) => drop(answer.send(self.install(index, *state))),

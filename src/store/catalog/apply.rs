@@ -48,7 +48,7 @@ impl Catalog {
     }
 }
 
-/// What a registration means for its node.
+/// The effect of a registration on its node.
 enum NodePlan {
     Keep,
     Add,

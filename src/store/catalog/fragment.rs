@@ -1,5 +1,5 @@
-//! A small state made of the rows that a server answered, so that who reads a state need not know
-//! where it came from.
+//! A small state made of the rows that a server answered, so that readers need not know where a state
+//! came from.
 //!
 //! Owns how rows become entries. A fragment has what the rows say and no more: nodes that are only
 //! mentioned have a name alone, and a check whose service came with no row of its own stands at one
@@ -123,7 +123,7 @@ impl Fragment {
                     (service, Stamps::default())
                 });
             }
-            // A check of a service that nobody names stands with the node.
+            // A check whose service no row names stands with the node.
             (Some(id), None) if !row.instances.contains_key(id) => check.service_id = None,
             _ => {}
         }

@@ -43,12 +43,11 @@ pub struct DnsIndex {
     pub(super) services: Links<ServiceView>,
     pub(super) nodes: Links<NodeView>,
     pub(super) state: ArcSwap<Catalog>,
-    /// Who has which address, where the state does not hold everything that exists: who has one
-    /// there may not be who has it in truth.
+    /// The owners of addresses on a client agent, whose partial state may lack the true owner.
     owners: Option<ArcSwap<Owners>>,
 }
 
-/// Addresses that somebody said an owner of.
+/// Addresses whose owner a server has named.
 type Owners = OrdMap<IpAddr, Arc<Owner>>;
 
 #[derive(Debug)]
@@ -92,7 +91,7 @@ impl DnsIndex {
         tag.is_some_and(|tag| self.state.load().tags.held(tag).is_some())
     }
 
-    /// Who has an address, as far as that is known here. Does not allocate.
+    /// Finds the owner of an address, as far as it is known here. Does not allocate.
     pub fn owner_of(&self, ip: IpAddr) -> Option<AddressOwner> {
         let Some(owners) = &self.owners else {
             return self.state.load().owner_of(ip);
@@ -103,8 +102,8 @@ impl DnsIndex {
         Some(known.owner.clone())
     }
 
-    /// Whether somebody was told the owner of an address since this was last asked, in a catalog
-    /// that is not whole.
+    /// Whether the owner of an address was looked up since the last call, in a catalog that is not
+    /// whole.
     pub fn take_owner_used(&self, ip: IpAddr) -> bool {
         let known = self.owners.as_ref();
         let known = known.and_then(|owners| owners.load().get(&ip).cloned());
@@ -123,7 +122,7 @@ impl DnsIndex {
         self.owners.is_none()
     }
 
-    /// Keeps or forgets who has an address. Only the one writer does this.
+    /// Sets or forgets the owner of an address. Only the one writer does this.
     pub(super) fn set_owner(&self, ip: IpAddr, owner: Option<AddressOwner>) {
         let Some(owners) = &self.owners else { return };
         let mut next = Owners::clone(&owners.load());

@@ -11,7 +11,7 @@ pub struct Instance {
     pub node: NodeName,
     /// The registration.
     pub service: Arc<Service>,
-    /// Its own checks, by id. (Those of the node are at the [`NodeEntry`].)
+    /// Its own checks, by id. (Those of the node are at the [`super::NodeEntry`].)
     pub checks: Box<[Arc<CheckEntry>]>,
     /// Index that created it.
     pub create_index: Index,
@@ -40,7 +40,7 @@ pub struct CheckEntry {
     pub modify_index: Index,
 }
 
-/// What checks say together.
+/// The combined status of several checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct CheckSummary {
     pub(super) worst: Status,

@@ -69,7 +69,7 @@ impl Borrow<CheckId> for ByCheckId {
     }
 }
 
-/// Who has an IP address; in order of address, then owner.
+/// An owner of an IP address; in order of address, then owner.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct AddressEntry<T> {
     ip: [u8; 16],

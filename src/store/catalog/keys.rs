@@ -2,7 +2,7 @@
 
 use crate::types::{NodeName, ServiceName};
 
-/// What a long poll can see, and so what wakes it. Each key has an index:
+/// The part of the catalog that a long poll sees, and whose changes wake it. Each key has an index:
 /// [`Catalog::index_of`](super::Catalog::index_of).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum WatchKey {

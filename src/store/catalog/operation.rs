@@ -15,8 +15,8 @@ pub enum Operation {
     /// Refuses the command if another machine that is alive has the node's name. Changes nothing:
     /// an agent puts it before its other operations, which say nothing of its machine.
     Own(NodeName, NodeId),
-    /// Says whether a node is doubted: nobody can reach its agent just now, though nobody has declared
-    /// it dead. A node that is not stored is skipped.
+    /// Says whether a node is doubted: its agent is unreachable, though gossip has not declared it
+    /// dead. A node that is not stored is skipped.
     Doubt(NodeName, bool),
 }
 
@@ -109,7 +109,7 @@ impl Deregistration {
     }
 }
 
-/// Why a command was refused. The texts are those of the reference.
+/// The reason why the catalog refuses a command. The texts are those of the reference.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     /// A check names a service that its node does not have.

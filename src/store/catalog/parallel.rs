@@ -1,6 +1,6 @@
-//! The same work on many entries at once, on all cores: for a start, while nothing else goes on.
+//! Maps many entries on all cores: for a start, while nothing else goes on.
 //!
-//! Results come in the order of the entries, whoever makes which: nothing depends on the cores.
+//! Results come in the order of the entries, so nothing depends on the cores.
 
 use std::num::NonZero;
 use std::sync::atomic::{AtomicUsize, Ordering};

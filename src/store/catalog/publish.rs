@@ -66,7 +66,7 @@ impl DnsIndex {
     }
 }
 
-/// What happens to one slot.
+/// A change of one slot.
 #[derive(Debug)]
 enum Update<V> {
     /// A name appears.

@@ -15,7 +15,7 @@ const NAME_OCTETS_MAX: usize = 255;
 /// (RFC 1035 §2.3.4).
 const TAG_OCTETS_MAX: usize = 253;
 
-/// What DNS needs of one service.
+/// The view of one service for DNS.
 #[derive(Clone, Debug)]
 pub struct ServiceView {
     /// Name in registered spelling.

@@ -20,8 +20,8 @@ impl<V> Slot<V> {
         self.view.load()
     }
 
-    /// Notes that somebody was answered from here. Writes only where that is news, so that workers
-    /// that share a slot do not take it from each other.
+    /// Notes that a query was answered from here. Writes only where that is news, so that workers that
+    /// share a slot do not take it from each other.
     pub fn mark_used(&self) {
         mark(&self.used);
     }

@@ -76,8 +76,8 @@ pub struct NodeEntry {
     pub(super) own_checks: OrdSet<ByCheckId>,
     /// What the node's own checks say together.
     pub(super) standing: CheckSummary,
-    /// Whether nobody can reach its agent just now, though nobody has declared it dead. Its instances
-    /// are answered only where a service has no others.
+    /// Whether its agent is unreachable, though gossip has not declared it dead. Its instances are
+    /// answered only where a service has no others.
     pub doubted: bool,
     pub(super) view: Arc<NodeView>,
     pub(super) slot: Arc<Slot<NodeView>>,
@@ -177,7 +177,8 @@ impl ServiceEntry {
         self.share_with(neighbour.map(|ByOwner(neighbour)| neighbour), service);
     }
 
-    /// The same, with all tags of `neighbour` if they are equal.
+    /// Shares the name and tags of `service` with this entry, or with `neighbour` if all tags are
+    /// equal.
     pub(super) fn share_with(&self, neighbour: Option<&Arc<Instance>>, service: &mut Service) {
         if self.name.same_spelling(&service.name) {
             service.name = self.name.clone();
@@ -292,8 +293,8 @@ impl Catalog {
         })
     }
 
-    /// Who has this address: the first node by name, else one instance by its own address. Tagged
-    /// addresses are not searched, and an IPv4-mapped address counts as IPv4.
+    /// Finds the owner of an address: the first node by name, else one instance by its own address.
+    /// Tagged addresses are not searched, and an IPv4-mapped address counts as IPv4.
     pub fn owner_of(&self, ip: IpAddr) -> Option<AddressOwner> {
         let node = self.node_addresses.get_next(&first(ip));
         if let Some(name) = node.and_then(|entry| entry.owner_of(ip)) {

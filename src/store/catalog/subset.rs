@@ -43,13 +43,13 @@ pub struct Eligible {
 }
 
 impl Subset {
-    /// All eligible instances, if nobody doubts any of their nodes: nearly always.
+    /// All eligible instances, if none of their nodes is doubted: nearly always.
     #[inline]
     pub fn undoubted(&self) -> Option<&Eligible> {
         self.doubted.is_none().then_some(&self.trusted)
     }
 
-    /// Whom to answer with: those whose nodes nobody doubts, or the others where only they can `answer`.
+    /// Picks the instances of undoubted nodes, or the doubted ones if only those can `answer`.
     pub fn eligible_to(&self, answer: impl Fn(&Eligible) -> bool) -> &Eligible {
         match &self.doubted {
             Some(doubted) if !answer(&self.trusted) && answer(doubted) => doubted,
@@ -57,7 +57,7 @@ impl Subset {
         }
     }
 
-    /// The same for any question; with `only_passing`, those that warn count as none.
+    /// Picks the instances for any question; with `only_passing`, those that warn count as none.
     pub fn eligible(&self, only_passing: bool) -> &Eligible {
         self.eligible_to(|group| group.has(|view| !(only_passing && view.warning)))
     }

@@ -1,5 +1,4 @@
-//! How much a state holds, kept in line with each change so that nobody has to count a catalog of
-//! a million checks to show a few figures.
+//! The totals of a state, updated with each change so that metrics need not count a million checks.
 
 use crate::types::{Node, Service, ServiceName, Status};
 

@@ -11,7 +11,7 @@ use crate::types::{Address, Node, NodeName, Service, ServiceId};
 
 use super::rdata;
 
-/// What DNS needs of a node.
+/// The view of a node for DNS.
 #[derive(Debug)]
 pub struct NodeView {
     /// Name in registered spelling.
@@ -31,7 +31,7 @@ pub struct NodeView {
     pub txt: Box<[Box<[u8]>]>,
 }
 
-/// What an instance's SRV record points to.
+/// The target of an instance's SRV record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
     /// Own address: `<hex>.addr.<dc>.<domain>`.
@@ -57,7 +57,7 @@ pub enum Family {
     Host,
 }
 
-/// What DNS needs of one eligible instance.
+/// The view of one eligible instance for DNS.
 #[derive(Debug)]
 pub struct InstanceView {
     /// Its node.
@@ -82,7 +82,7 @@ pub struct InstanceView {
     pub doubted: bool,
 }
 
-/// Why a registered instance is in no answer.
+/// The reason why a registered instance is in no answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exclusion {
     /// A check is critical.

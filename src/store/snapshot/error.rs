@@ -54,7 +54,7 @@ impl From<Broken> for SnapshotError {
 /// What is wrong with a snapshot that lacks something.
 pub(in crate::store) const SHORT: &str = "it does not hold what its end says";
 
-/// Why an entry is of no use.
+/// Failure to read an entry.
 #[derive(derive_more::From)]
 pub(in crate::store) enum EntryError {
     Stored(StoredError),

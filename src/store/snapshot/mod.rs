@@ -42,8 +42,8 @@ pub fn write(state: &State, out: &mut impl io::Write) -> io::Result<()> {
     chunks.finish()
 }
 
-/// Reads the state that [`write()`] wrote, streaming, and no further than to its end. It is on its
-/// own: nobody sees it before [`Writer::install`](super::Writer::install).
+/// Reads the state that [`write()`] wrote, streaming, and no further than to its end. No reader sees
+/// it before [`Writer::install`](super::Writer::install).
 ///
 /// One thread reads, checks and decodes, while this one makes a state of it; where the system has no
 /// thread to give, both are done by this one.
@@ -62,7 +62,7 @@ pub fn read(input: &mut (impl io::Read + Send)) -> Result<State, SnapshotError> 
             .ok()?;
         let mut reading = StateBuilder::default();
         let read = queue.iter().try_for_each(|portion| reading.add(portion));
-        // Who decodes ends where nobody wants more.
+        // Dropping the queue stops the decoder after an error.
         drop(queue);
         let decoded = decoding.join().unwrap_or_else(|panic| resume_unwind(panic));
         let decoded = read.map_err(SnapshotError::from).and(decoded);

@@ -1,7 +1,7 @@
-//! What the catalog of a client agent holds: pictures of single services and nodes, put together.
+//! The catalog of a client agent, assembled from pictures of single services and nodes.
 //!
-//! Owns what a new picture means for what is held. Each one is taken in by one command, so that
-//! nobody sees a part of it.
+//! Owns what a new picture means for what is held. One command applies each picture, so that no reader
+//! sees a part of it.
 //!
 //! Views that meet on one node may be of different age. What both see (the node, its checks, an
 //! instance or check that went from one service to another) is as the picture with the greater index
@@ -20,7 +20,7 @@ use crate::store::catalog::{
 use crate::store::{Command, Corrupt, Outcome, Refusal, Writer};
 use crate::types::{Check, CheckId, Index, Node, NodeName, ServiceId, ServiceName};
 
-/// Why a picture was not taken in. Nothing changed.
+/// Failure to apply a picture. Nothing changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum HoldError {
     /// The catalog refuses a part of it.
@@ -287,7 +287,7 @@ impl Change<'_> {
         holder > self.index
     }
 
-    /// Removes the instances that are not in `picture`, and nodes that nobody needs without them.
+    /// Removes the instances that are not in `picture`, and the nodes that no view needs then.
     fn remove_gone(&mut self, picture: &Catalog, rows: &BTreeMap<&NodeName, Vec<&Instance>>) {
         let mut left: BTreeMap<&NodeName, BTreeSet<&ServiceId>> = BTreeMap::new();
         for instance in instances_of(self.before, self.name) {

@@ -1,8 +1,8 @@
-//! The other end of the queue: gathers what waits into batches, and gives them to whoever leads.
+//! The other end of the queue: gathers commands into batches, and gives them to the leader.
 //!
-//! What a batch costs (a sync of three disks, and some twenty hand-overs between threads of three
+//! The cost of a batch (a sync of three disks, and some twenty hand-overs between threads of three
 //! servers) does not depend on its length. So few are under way at once: what comes meanwhile is the
-//! next one. Whoever is alone never waits.
+//! next one. A single command never waits.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use crate::raft::status::Role;
 use crate::raft::types::ServerId;
 use crate::store::Outcome;
 
-/// Batches that may be on their way at once, to whomever.
+/// Batches that may be on their way at once, to all leaders together.
 const BATCHES_MAX: usize = 64;
 /// Batches of this server in the log that are not applied yet, while it leads.
 const HERE_MAX: usize = 1;
@@ -35,7 +35,7 @@ type Outcomes = Vec<Result<Outcome, SubmitError>>;
 pub(super) struct Sender {
     core: Core,
     batch_length_max: usize,
-    /// Who led when the last batch went.
+    /// The leader when the last batch went.
     leader: Option<ServerId>,
     /// How often that has changed.
     epoch: u64,
@@ -43,14 +43,14 @@ pub(super) struct Sender {
     to_leader: usize,
 }
 
-/// What goes together.
+/// Commands that go to the leader together.
 #[derive(Default)]
 struct Batch {
     own: Vec<QueuedCommand>,
     brought: Vec<Brought>,
 }
 
-/// What has come of the commands of this server's own callers.
+/// The outcomes for this server's own callers.
 struct OwnOutcomes {
     epoch: u64,
     own: Vec<(Caller, Result<Outcome, SubmitError>)>,
@@ -62,8 +62,7 @@ impl Batch {
         self.own.len() + brought.sum::<usize>()
     }
 
-    /// Whoever was told that there is no outcome in time may try again elsewhere: what was not given
-    /// to anybody by then is not given any more.
+    /// Drops commands whose caller has timed out: it may have retried at another server.
     fn forget_gone(&mut self) {
         self.own.retain(|queued| !queued.caller.has_gone());
         self.brought.retain(|brought| !brought.answer.is_closed());
@@ -81,7 +80,7 @@ impl Sender {
         }
     }
 
-    /// Until nobody can propose any more.
+    /// Runs until the last proposer is gone.
     pub(super) async fn run(
         mut self,
         mut queued: mpsc::Receiver<QueuedCommand>,
@@ -112,7 +111,7 @@ impl Sender {
                 }
                 Some(one) = brought.recv(), if takes => batch.brought.push(one),
             }
-            // Those who were answered together come back together: who is about to has its turn.
+            // Callers that were answered together come back together: let them queue first.
             tokio::task::yield_now().await;
             self.gather(&mut batch, &mut queued, &mut brought);
             batch.forget_gone();
@@ -174,7 +173,7 @@ async fn answer(core: &Core, answered: Vec<(Caller, Result<Outcome, SubmitError>
     }
 }
 
-/// Gives a batch to whoever leads. Those who have brought something get their outcomes.
+/// Gives a batch to the leader. Followers get the outcomes of their forwarded commands.
 async fn send(core: &Core, epoch: u64, batch: Batch) -> OwnOutcomes {
     let way = core.way();
     let sent = !matches!(way, Destination::Nowhere);
@@ -201,7 +200,7 @@ async fn send(core: &Core, epoch: u64, batch: Batch) -> OwnOutcomes {
     let mut results = results.into_iter();
     let own = callers.into_iter().zip(results.by_ref()).collect();
     for (count, answer) in waiting {
-        // Whoever has brought it may not listen any more.
+        // The follower may have given up.
         drop(answer.send(results.by_ref().take(count).collect()));
     }
     OwnOutcomes { epoch, own }
@@ -232,7 +231,7 @@ fn fate(result: Result<Outcome, ProposeError>) -> Result<Outcome, SubmitError> {
         ProposeError::NoLeader | ProposeError::Busy { .. } | ProposeError::NoRoom => {
             SubmitError::NotLeading
         }
-        // Whoever forwards checks the size first, so this is another limit than our own.
+        // This server has validated the size, so the leader has another limit.
         ProposeError::Deadline { .. } | ProposeError::TooLarge { .. } => SubmitError::Unknown,
     })
 }

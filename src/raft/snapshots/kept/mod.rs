@@ -22,10 +22,10 @@ const FILES_MAX: usize = 2;
 const LOG_OCTETS: u64 = 16 << 20;
 /// Octets of a snapshot that is received, on disk.
 const DISK_OCTETS_MAX: u64 = 4 << 30;
-/// The same, in memory.
+/// Octets of a snapshot that is received, in memory.
 const MEMORY_OCTETS_MAX: u64 = 1 << 30;
 
-/// Why the directory of snapshots is of no use.
+/// Failure to open the directory of snapshots.
 #[derive(Debug, thiserror::Error)]
 #[error("snapshots in {directory}: {source}")]
 pub(in crate::raft) struct KeptError {
@@ -52,7 +52,7 @@ struct Shared {
 struct Files {
     /// From oldest to newest.
     images: Vec<(SnapshotMeta, Image)>,
-    /// Replaced, but somebody may send them still.
+    /// Replaced, but possibly still being sent.
     replaced: Vec<Arc<PathBuf>>,
 }
 

@@ -110,7 +110,7 @@ impl Edit<'_> {
         Ok(())
     }
 
-    /// Notes who must be told of a change of a service.
+    /// Notes the long polls that a change of a service wakes.
     fn announce(&mut self, name: &ServiceName, touch: Touch) {
         let keys = &mut self.changes.keys;
         keys.push(WatchKey::ServiceHealth(name.clone()));

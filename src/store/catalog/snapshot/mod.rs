@@ -65,7 +65,7 @@ pub(in crate::store) fn write(
     Ok(counts)
 }
 
-/// What the state is made of.
+/// A decoded entry of a snapshot.
 #[derive(Debug)]
 pub(in crate::store) enum Entry {
     Tables(Heads),
@@ -127,7 +127,7 @@ impl EntryDecoder {
     }
 }
 
-/// What was read so far.
+/// Builds the state from the entries read so far.
 #[derive(Debug, Default)]
 pub(in crate::store) struct StateBuilder {
     builder: Builder,
