@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use axum::body::Body;
 use axum::extract::State;
 use axum::http::header::{ACCEPT, CONTENT_TYPE, HeaderValue};
 use axum::http::{HeaderMap, StatusCode};
@@ -71,10 +70,8 @@ async fn metrics(
             }
         };
         let text = tokio::task::spawn_blocking(write).await.map_err(stops)?;
-        let mut response = Response::new(Body::from(text));
         let media_type = if open { OPEN } else { PLAIN };
-        response.headers_mut().insert(CONTENT_TYPE, media_type);
-        return Ok(response);
+        return Ok(([(CONTENT_TYPE, media_type)], text).into_response());
     }
     let read = move || Summary::new(&figures.families(), figures.age());
     let summary = tokio::task::spawn_blocking(read).await.map_err(stops)?;
@@ -96,7 +93,7 @@ fn accepts_open_metrics(headers: &HeaderMap) -> bool {
 /// Labels of one figure.
 type Labels = BTreeMap<String, String>;
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, Default)]
 #[serde(rename_all = "PascalCase")]
 struct Summary {
     timestamp: String,
@@ -139,10 +136,7 @@ impl Summary {
         let seconds = age.as_secs_f64().max(f64::MIN_POSITIVE);
         let mut summary = Self {
             timestamp: clock::Utc::new(clock::since_epoch()).to_go_string(),
-            gauges: Vec::new(),
-            points: [],
-            counters: Vec::new(),
-            samples: Vec::new(),
+            ..Self::default()
         };
         for family in families {
             match family.kind {
@@ -192,11 +186,8 @@ impl SampleSum {
 
     /// One for each set of labels of a histogram.
     fn times(family: &Family, seconds: f64) -> Vec<Self> {
-        let with = |suffix: &str| {
-            let samples = family.samples.iter();
-            let suffix = suffix.to_owned();
-            samples.filter(move |sample| sample.suffix == suffix)
-        };
+        let with =
+            |suffix: &'static str| family.samples.iter().filter(move |it| it.suffix == suffix);
         with("_sum")
             .map(|sum| {
                 let mut counts = with("_count");

@@ -10,7 +10,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use tokio::time::Instant;
 
 use crate::clock;
-use crate::metrics::Metrics;
+use crate::metrics::figures;
 
 /// Upper bounds of the buckets for the time of a request, in seconds.
 const SECONDS: [f64; 12] = [
@@ -18,7 +18,7 @@ const SECONDS: [f64; 12] = [
 ];
 
 /// Which bound a client met.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 pub(crate) enum Limit {
     /// Longest body: 413.
     Body,
@@ -38,11 +38,6 @@ pub(crate) enum Limit {
     Connections,
     /// Connections of one client address: 429.
     ClientConnections,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct LimitLabels {
-    limit: Limit,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -90,75 +85,41 @@ impl Request {
     }
 }
 
-/// The counters, shared by all connections.
-#[derive(Clone, Debug)]
-pub(crate) struct Counts {
-    requests: Family<RequestLabels, Counter>,
-    times: Family<TimeLabels, Histogram, fn() -> Histogram>,
-    limits: Family<LimitLabels, Counter>,
-    accepted: Counter,
-    /// Connections open now.
-    pub(crate) open: Gauge,
-    /// Reads that wait for a change now.
-    pub(crate) blocked: Gauge,
+figures! {
+    /// Counts the requests of all connections.
+    pub(crate) struct Counts {
+        requests: Family<RequestLabels, Counter> = "http_requests",
+            "Requests answered, by API group, method and status";
+        times: Family<TimeLabels, Histogram> = "http_request_seconds",
+            "Time from a request's header to its answer; those that name an index or a hash \
+             may wait for a change",
+            Family::new_with_constructor(histogram as fn() -> Histogram);
+        limits: Counter[limit] = "http_limits",
+            "Requests and connections refused or cut off, by the limit they met";
+        accepted: Counter = "http_connections_accepted", "Connections accepted";
+        pub(crate) open: Gauge = "http_connections", "Connections open";
+        pub(crate) blocked: Gauge = "http_blocked_reads", "Reads waiting for a change";
+    }
 }
 
 impl Counts {
-    /// Registers the figures.
-    pub(crate) fn new(metrics: &Metrics) -> Self {
-        Self {
-            requests: metrics.register(
-                "http_requests",
-                "Requests answered, by API group, method and status",
-                Family::default(),
-            ),
-            times: metrics.register(
-                "http_request_seconds",
-                "Time from a request's header to its answer; those that name an index or a hash \
-                 may wait for a change",
-                Family::new_with_constructor(histogram as fn() -> Histogram),
-            ),
-            limits: metrics.register(
-                "http_limits",
-                "Requests and connections refused or cut off, by the limit they met",
-                Family::default(),
-            ),
-            accepted: metrics.register(
-                "http_connections_accepted",
-                "Connections accepted",
-                Counter::default(),
-            ),
-            open: metrics.register("http_connections", "Connections open", Gauge::default()),
-            blocked: metrics.register(
-                "http_blocked_reads",
-                "Reads waiting for a change",
-                Gauge::default(),
-            ),
-        }
-    }
-
     /// Counts an answer and the time that it took.
     pub(crate) fn answered(&self, request: Request, status: u16) {
-        let Request {
-            group,
-            method,
-            waits,
-            since,
-        } = request;
+        let (group, waits) = (request.group, request.waits);
         let labels = RequestLabels {
             group,
-            method,
+            method: request.method,
             status,
         };
         self.requests.get_or_create(&labels).inc();
-        let time = clock::now() - since;
+        let time = clock::now() - request.since;
         let times = self.times.get_or_create(&TimeLabels { group, waits });
         times.observe(time.as_secs_f64());
     }
 
     /// Counts a bound that was met.
     pub(crate) fn limit_hit(&self, limit: Limit) {
-        self.limits.get_or_create(&LimitLabels { limit }).inc();
+        self.limits.with([limit.into()]).inc();
     }
 
     /// Counts an accepted connection.

@@ -3,22 +3,25 @@
 //! Owns names (prefix and filter) and what is shown; `text` reads and converts what the encoder
 //! writes. A figure is either counted where it happens or computed when it is asked for.
 
+mod figures;
 mod naming;
 mod shown;
 mod text;
 
 use std::any::{Any, TypeId};
 use std::collections::HashMap;
-use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Metric, Registry};
 
 use crate::clock;
 
+pub(crate) use figures::{GaugeGuard, Labelled, figures, set_count};
 pub use naming::{Naming, NamingError, Rule};
+use shown::Single;
 pub use text::{Family, Kind, Sample};
 
 /// The metrics of one agent. Clones share them.
@@ -27,17 +30,13 @@ pub struct Metrics {
     shared: Arc<Shared>,
 }
 
+#[derive(derive_more::Debug)]
+#[debug("Shared")]
 struct Shared {
     naming: Naming,
     registry: Mutex<Registry>,
     sets: Mutex<HashMap<TypeId, Box<dyn Any + Send>>>,
     start: Instant,
-}
-
-impl fmt::Debug for Shared {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("Shared").finish_non_exhaustive()
-    }
 }
 
 impl Default for Metrics {
@@ -101,7 +100,7 @@ impl Metrics {
         F: Fn() -> f64 + Send + Sync + 'static,
     {
         let name = self.shared.naming.full(name);
-        self.add(name, help, shown::Single::gauge(read));
+        self.add(name, help, Single(MetricType::Gauge, read));
     }
 
     /// Shows gauges under one name that differ by the value of one label.
@@ -110,7 +109,7 @@ impl Metrics {
         F: Fn() -> [(&'static str, f64); N] + Send + Sync + 'static,
     {
         let name = self.shared.naming.full(name);
-        self.add(name, help, shown::GaugeFamily::new(label, read));
+        self.add(name, help, shown::GaugeFamily { label, read });
     }
 
     /// Shows a gauge under exactly this name: one that means the same in every program.
@@ -118,7 +117,7 @@ impl Metrics {
     where
         F: Fn() -> f64 + Send + Sync + 'static,
     {
-        self.add(name.to_owned(), help, shown::Single::gauge(read));
+        self.add(name.to_owned(), help, Single(MetricType::Gauge, read));
     }
 
     /// Shows a sum that only grows under exactly this name, with `_total` at its end.
@@ -126,7 +125,7 @@ impl Metrics {
     where
         F: Fn() -> f64 + Send + Sync + 'static,
     {
-        self.add(name.to_owned(), help, shown::Single::sum(read));
+        self.add(name.to_owned(), help, Single(MetricType::Counter, read));
     }
 
     /// Shows constant labels, as of the build.

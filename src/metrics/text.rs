@@ -4,7 +4,8 @@
 //! `# UNIT`, then its samples. A line that does not fit is left out.
 
 /// What a figure is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString)]
+#[strum(serialize_all = "lowercase")]
 pub enum Kind {
     /// Only grows.
     Counter,
@@ -102,14 +103,7 @@ fn plain_kind(kind: Kind) -> &'static str {
 /// Name and kind, of a line that says them.
 fn type_of(line: &str) -> Option<(&str, Kind)> {
     let (name, kind) = line.strip_prefix("# TYPE ")?.split_once(' ')?;
-    let kind = match kind {
-        "counter" => Kind::Counter,
-        "gauge" => Kind::Gauge,
-        "histogram" => Kind::Histogram,
-        "info" => Kind::Info,
-        _ => Kind::Unknown,
-    };
-    Some((name, kind))
+    Some((name, kind.parse().unwrap_or(Kind::Unknown)))
 }
 
 /// Reads `name_suffix{label="value"} 1`.

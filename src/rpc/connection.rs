@@ -16,9 +16,10 @@ use super::codec::Budget;
 use super::counts::{Counts, Refusal};
 use super::listener::{ConnectionHandler, Octets};
 use super::serve::{Calls, Carrier, Source};
-use super::shares::{Reservation, Share, Shares};
+use super::shares::{Share, Shares};
 use super::{octet, snapshot, yamux};
 use crate::clock;
+use crate::metrics::GaugeGuard;
 use crate::task::Tasks;
 use crate::tls::Tls;
 
@@ -60,7 +61,7 @@ impl Server {
         };
         if let Err(refusal) = served {
             tracing::debug!("closed a connection of {peer}: {refusal:?}");
-            self.counts.refused(refusal);
+            self.counts.refused.with([refusal.into()]).inc();
         }
     }
 
@@ -119,17 +120,17 @@ impl Server {
     {
         match first {
             octet::CALLS => {
-                self.counts.accepted("calls");
+                self.counts.accepted.with(["calls"]).inc();
                 let (source, carrier) = (self.source(peer, verified), Carrier::Connection);
                 self.calls.serve(connection, &source, carrier).await;
             }
             octet::MUX => {
-                self.counts.accepted("session");
+                self.counts.accepted.with(["session"]).inc();
                 self.serve_mux(connection, peer, verified).await;
                 self.tell_of_end(peer);
             }
             octet::SNAPSHOT => {
-                self.counts.accepted("snapshot");
+                self.counts.accepted.with(["snapshot"]).inc();
                 let (service, budget) =
                     (&*self.calls.service, self.source(peer, verified).requests);
                 let served = snapshot::serve(connection, service, budget, self.handshake_timeout);
@@ -139,7 +140,7 @@ impl Server {
             }
             octet::RAFT => {
                 let raft = self.raft.as_ref().ok_or(Refusal::Octet)?;
-                self.counts.accepted("raft");
+                self.counts.accepted.with(["raft"]).inc();
                 raft.serve(Box::new(connection), peer).await;
                 self.tell_of_end(peer);
             }
@@ -165,7 +166,7 @@ impl Server {
         let accept = |stream| self.serve_stream(stream, &source, &places);
         let end = yamux::serve(connection, self.mux.clone(), accept).await;
         tracing::debug!("the session of {peer} ended: {end}");
-        self.counts.ended(&end);
+        self.counts.muxes.with([end.into()]).inc();
     }
 
     /// A stream, in a task of its own: what becomes of it, even a panic, is its own matter.
@@ -175,18 +176,15 @@ impl Server {
             self.counts.streams_refused.inc();
             return;
         };
-        self.counts.streams.inc();
-        let open = Open {
-            server: Arc::clone(self),
-            _place: place,
-        };
-        let source = Arc::clone(source);
+        let held = (GaugeGuard::new(&self.counts.streams), place);
+        let (server, source) = (Arc::clone(self), Arc::clone(source));
         // Boxed, since what is spawned is kept twice: most of the memory of a stream that waits.
         self.tasks.spawn(Box::pin(async move {
+            let _held = &held;
             // Also when the mux ends.
             let broken = stream.broken();
             tokio::select! {
-                () = open.server.calls.serve(stream, &source, Carrier::Stream) => {}
+                () = server.calls.serve(stream, &source, Carrier::Stream) => {}
                 () = broken => {}
             }
         }));
@@ -216,16 +214,4 @@ async fn first_octet(
     first
         .map_err(|_| Refusal::Silent)?
         .map_err(|_| Refusal::Gone)
-}
-
-/// A stream that is counted as open.
-struct Open {
-    server: Arc<Server>,
-    _place: Reservation,
-}
-
-impl Drop for Open {
-    fn drop(&mut self) {
-        self.server.counts.streams.dec();
-    }
 }

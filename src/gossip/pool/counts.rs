@@ -1,27 +1,19 @@
 //! Figures of pools, told apart by the label `pool`.
 
-use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
+use strum::VariantNames;
 
 use super::config::Scope;
 use crate::gossip::swim::Troubles;
-use crate::gossip::wire::{self, Message};
-use crate::metrics::Metrics;
+use crate::gossip::wire::{Message, MessageType};
+use crate::metrics::{Metrics, figures, set_count};
 use crate::types::{Member, MemberStatus};
 
-/// Why something that came in, or was to go out, was dropped.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Why the pool drops a packet or message. The codec has reasons of its own, `DropReason`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub(super) enum Reason {
-    /// The label is not ours.
-    Label,
-    /// No key opens it.
-    Key,
-    /// The checksum is wrong.
-    Checksum,
-    /// It is no message or beyond a limit.
-    Malformed,
     /// It comes from outside the allowed networks.
     Network,
     /// Too many wait already.
@@ -32,35 +24,9 @@ pub(super) enum Reason {
     Send,
 }
 
-impl Reason {
-    /// The value of its label.
-    fn as_str(self) -> &'static str {
-        match self {
-            Self::Label => "label",
-            Self::Key => "key",
-            Self::Checksum => "checksum",
-            Self::Malformed => "malformed",
-            Self::Network => "network",
-            Self::Queue => "queue",
-            Self::Receive => "receive",
-            Self::Send => "send",
-        }
-    }
-}
-
-impl From<wire::DropReason> for Reason {
-    fn from(dropped: wire::DropReason) -> Self {
-        match dropped {
-            wire::DropReason::Label => Self::Label,
-            wire::DropReason::Key => Self::Key,
-            wire::DropReason::Checksum => Self::Checksum,
-            wire::DropReason::Malformed(_) => Self::Malformed,
-        }
-    }
-}
-
 /// What became of a stream.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub(super) enum StreamEnd {
     /// Its exchange is over.
     Served,
@@ -76,115 +42,26 @@ pub(super) enum StreamEnd {
     Network,
 }
 
-impl StreamEnd {
-    /// The value of its label.
-    fn as_str(self) -> &'static str {
-        match self {
-            Self::Served => "served",
-            Self::Unreadable => "unreadable",
-            Self::TimedOut => "timed_out",
-            Self::Failed => "failed",
-            Self::TooMany => "too_many",
-            Self::Network => "network",
-        }
-    }
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct OfPool {
-    pool: &'static str,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct OfReason {
-    pool: &'static str,
-    reason: &'static str,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct OfType {
-    pool: &'static str,
-    r#type: &'static str,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct OfStream {
-    pool: &'static str,
-    end: &'static str,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct OfStatus {
-    pool: &'static str,
-    status: &'static str,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct OfClock {
-    pool: &'static str,
-    clock: &'static str,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct OfQueue {
-    pool: &'static str,
-    queue: &'static str,
-}
-
-/// The families, registered once for all pools of an agent.
-#[derive(Clone, Debug)]
-struct Families {
-    packets_in: Family<OfPool, Counter>,
-    packets_out: Family<OfPool, Counter>,
-    octets_in: Family<OfPool, Counter>,
-    octets_out: Family<OfPool, Counter>,
-    messages: Family<OfType, Counter>,
-    dropped: Family<OfReason, Counter>,
-    streams: Family<OfStream, Counter>,
-    refused: Family<OfPool, Counter>,
-    probes_failed: Family<OfPool, Counter>,
-    suspicions: Family<OfPool, Counter>,
-    coordinate_resets: Family<OfPool, Counter>,
-    members: Family<OfStatus, Gauge>,
-    clocks: Family<OfClock, Gauge>,
-    queues: Family<OfQueue, Gauge>,
-    health_score: Family<OfPool, Gauge>,
-}
-
-impl Families {
-    fn register(metrics: &Metrics) -> Self {
-        fn family<F>(metrics: &Metrics, name: &str, help: &str) -> F
-        where
-            F: prometheus_client::registry::Metric + Clone + Default,
-        {
-            metrics.register(&format!("gossip_{name}"), help, F::default())
-        }
-        let of = metrics;
-        Self {
-            packets_in: family(of, "packets_received", "Packets received"),
-            packets_out: family(of, "packets_sent", "Packets sent"),
-            octets_in: family(of, "octets_received", "Octets of packets received"),
-            octets_out: family(of, "octets_sent", "Octets of packets sent"),
-            messages: family(of, "messages", "Messages received, by type"),
-            dropped: family(of, "dropped", "Packets and messages dropped"),
-            streams: family(of, "streams", "Streams accepted, by their end"),
-            refused: family(of, "refused", "Members refused"),
-            probes_failed: family(of, "probes_failed", "Probes that were not answered"),
-            suspicions: family(of, "suspicions", "Members that became suspect"),
-            coordinate_resets: family(
-                of,
-                "coordinate_resets",
-                "Times the coordinate of this node began anew",
-            ),
-            members: family(of, "members", "Members, by status"),
-            clocks: family(of, "clock", "Lamport times of the pool"),
-            queues: family(of, "queue_length", "Messages that wait"),
-            health_score: family(
-                of,
-                "health_score",
-                "How far this node doubts itself; 0 is well",
-            ),
-        }
+figures! {
+    /// The families, registered once for all pools of an agent.
+    struct Families {
+        packets_in: Counter[pool] = "gossip_packets_received", "Packets received";
+        packets_out: Counter[pool] = "gossip_packets_sent", "Packets sent";
+        octets_in: Counter[pool] = "gossip_octets_received", "Octets of packets received";
+        octets_out: Counter[pool] = "gossip_octets_sent", "Octets of packets sent";
+        messages: Counter[pool, type] = "gossip_messages", "Messages received, by type";
+        dropped: Counter[pool, reason] = "gossip_dropped", "Packets and messages dropped";
+        streams: Counter[pool, end] = "gossip_streams", "Streams accepted, by their end";
+        refused: Counter[pool] = "gossip_refused", "Members refused";
+        probes_failed: Counter[pool] = "gossip_probes_failed", "Probes that were not answered";
+        suspicions: Counter[pool] = "gossip_suspicions", "Members that became suspect";
+        coordinate_resets: Counter[pool] = "gossip_coordinate_resets",
+            "Times the coordinate of this node began anew";
+        members: Gauge[pool, status] = "gossip_members", "Members, by status";
+        clocks: Gauge[pool, clock] = "gossip_clock", "Lamport times of the pool";
+        queues: Gauge[pool, queue] = "gossip_queue_length", "Messages that wait";
+        health_score: Gauge[pool] = "gossip_health_score",
+            "How far this node doubts itself; 0 is well";
     }
 }
 
@@ -198,147 +75,97 @@ pub(super) struct Counts {
     packets_out: Counter,
     octets_in: Counter,
     octets_out: Counter,
-    messages: [Counter; TYPES.len()],
-}
-
-/// Labels of the types of messages, in the order of [`type_of`].
-const TYPES: [&str; 8] = [
-    "ping",
-    "indirect_ping",
-    "ack",
-    "nack",
-    "suspect",
-    "alive",
-    "dead",
-    "user",
-];
-
-fn type_of(message: &Message<'_>) -> usize {
-    match message {
-        Message::Ping(_) => 0,
-        Message::IndirectPing(_) => 1,
-        Message::Ack(_) => 2,
-        Message::Nack { .. } => 3,
-        Message::Suspect(_) => 4,
-        Message::Alive(_) => 5,
-        Message::Dead(_) => 6,
-        Message::User(_) => 7,
-    }
+    messages: [Counter; Message::VARIANTS.len()],
 }
 
 impl Counts {
     /// The figures of the pool `scope`.
     pub(super) fn new(scope: Scope, metrics: &Metrics) -> Self {
-        let families = metrics.set(Families::register);
+        let families = metrics.set(Families::new);
         let pool = scope.as_str();
-        let of = OfPool { pool };
-        let of_pool = |family: &Family<OfPool, Counter>| family.get_or_create(&of).clone();
-        let messages = TYPES.map(|r#type| {
-            let labels = OfType { pool, r#type };
-            families.messages.get_or_create(&labels).clone()
-        });
+        let of_type = |place: usize| families.messages.with([pool, Message::VARIANTS[place]]);
         Self {
             pool,
-            packets_in: of_pool(&families.packets_in),
-            packets_out: of_pool(&families.packets_out),
-            octets_in: of_pool(&families.octets_in),
-            octets_out: of_pool(&families.octets_out),
-            messages,
-            families,
+            packets_in: families.packets_in.with([pool]).clone(),
+            packets_out: families.packets_out.with([pool]).clone(),
+            octets_in: families.octets_in.with([pool]).clone(),
+            octets_out: families.octets_out.with([pool]).clone(),
+            messages: std::array::from_fn(|place| of_type(place).clone()),
+            families: families.clone(),
         }
     }
 
-    /// A packet came in.
+    /// Counts a packet that came in.
     pub(super) fn received(&self, octets: usize) {
         self.packets_in.inc();
-        self.octets_in
-            .inc_by(u64::try_from(octets).unwrap_or(u64::MAX));
+        self.octets_in.inc_by(octets as u64);
     }
 
-    /// A packet went out.
+    /// Counts a packet that went out.
     pub(super) fn sent(&self, octets: usize) {
         self.packets_out.inc();
-        self.octets_out
-            .inc_by(u64::try_from(octets).unwrap_or(u64::MAX));
+        self.octets_out.inc_by(octets as u64);
     }
 
-    /// A message came in.
+    /// Counts a message that came in.
     pub(super) fn message(&self, message: &Message<'_>) {
-        if let Some(counter) = self.messages.get(type_of(message)) {
-            counter.inc();
-        }
+        self.messages[MessageType::from(message) as usize].inc();
     }
 
-    /// Something was dropped.
-    pub(super) fn dropped(&self, reason: Reason) {
-        let (pool, reason) = (self.pool, reason.as_str());
-        let dropped = &self.families.dropped;
-        dropped.get_or_create(&OfReason { pool, reason }).inc();
+    /// Counts a dropped packet or message.
+    pub(super) fn dropped(&self, reason: impl Into<&'static str>) {
+        self.families.dropped.with([self.pool, reason.into()]).inc();
     }
 
-    /// A stream ended.
+    /// Counts a stream that has ended.
     pub(super) fn stream(&self, end: StreamEnd) {
-        let (pool, end) = (self.pool, end.as_str());
-        let streams = &self.families.streams;
-        streams.get_or_create(&OfStream { pool, end }).inc();
+        self.families.streams.with([self.pool, end.into()]).inc();
     }
 
-    /// The admission refused somebody.
+    /// Counts a node that the admission refused.
     pub(super) fn refused(&self) {
-        let pool = self.pool;
-        self.families.refused.get_or_create(&OfPool { pool }).inc();
+        self.families.refused.with([self.pool]).inc();
     }
 
-    /// What went wrong since the start, and how often the coordinate began anew.
+    /// Raises the counters to the sums that the protocol has kept since the start.
     pub(super) fn troubles(&self, troubles: Troubles, coordinate_resets: u64) {
-        let pool = self.pool;
         for (family, sum) in [
             (&self.families.probes_failed, troubles.probes_failed),
             (&self.families.suspicions, troubles.suspicions),
             (&self.families.coordinate_resets, coordinate_resets),
         ] {
-            let counter = family.get_or_create(&OfPool { pool });
+            let counter = family.with([self.pool]);
             counter.inc_by(sum.saturating_sub(counter.get()));
         }
     }
 
-    /// How many members there are of each status.
+    /// Shows how many members there are of each status.
     pub(super) fn members(&self, members: &[Member]) {
         use MemberStatus::{Alive, Failed, Leaving, Left};
         for status in [Alive, Leaving, Left, Failed] {
-            let count = members.iter().filter(|member| member.status == status);
-            let labels = OfStatus {
-                pool: self.pool,
-                status: status.as_str(),
-            };
-            let count = i64::try_from(count.count()).unwrap_or(i64::MAX);
-            self.families.members.get_or_create(&labels).set(count);
+            let count = members.iter().filter(|it| it.status == status).count();
+            let labels = [self.pool, status.as_str()];
+            set_count(&self.families.members.with(labels), count);
         }
     }
 
-    /// Lamport times, by what they order.
+    /// Shows the Lamport times, by what they order.
     pub(super) fn clocks(&self, times: impl IntoIterator<Item = (&'static str, u64)>) {
         for (clock, time) in times {
-            let pool = self.pool;
-            let gauge = self.families.clocks.get_or_create(&OfClock { pool, clock });
-            gauge.set(i64::try_from(time).unwrap_or(i64::MAX));
+            set_count(&self.families.clocks.with([self.pool, clock]), time);
         }
     }
 
-    /// How many messages wait in each queue.
+    /// Shows how many messages wait in each queue.
     pub(super) fn queues(&self, lengths: impl IntoIterator<Item = (&'static str, usize)>) {
         for (queue, length) in lengths {
-            let pool = self.pool;
-            let gauge = self.families.queues.get_or_create(&OfQueue { pool, queue });
-            gauge.set(i64::try_from(length).unwrap_or(i64::MAX));
+            set_count(&self.families.queues.with([self.pool, queue]), length);
         }
     }
 
-    /// How far this node doubts itself.
+    /// Shows how far this node doubts itself.
     pub(super) fn health_score(&self, score: u32) {
-        let pool = self.pool;
-        let gauge = self.families.health_score.get_or_create(&OfPool { pool });
-        gauge.set(score.into());
+        set_count(&self.families.health_score.with([self.pool]), score);
     }
 }
 
@@ -352,7 +179,7 @@ mod tests {
         for scope in [Scope::Lan, Scope::Wan] {
             let counts = Counts::new(scope, &metrics);
             counts.received(10);
-            counts.dropped(Reason::Key);
+            counts.dropped(crate::gossip::wire::DropReason::Key);
             counts.health_score(3);
             counts.clocks([("event", 7)]);
             counts.queues([("intent", 4)]);

@@ -21,7 +21,9 @@ impl Versions {
 }
 
 /// One message of a packet, borrowed from it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumDiscriminants, strum::VariantNames)]
+#[strum(serialize_all = "snake_case")]
+#[strum_discriminants(name(MessageType), vis(pub(crate)))]
 pub enum Message<'a> {
     /// Asks a node whether it lives.
     Ping(Ping<'a>),

@@ -24,7 +24,8 @@ pub struct Settings {
 }
 
 /// Why a packet or stream was dropped; what it held had no effect from there on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum DropReason {
     /// The label is not ours.
     #[error("label differs")]

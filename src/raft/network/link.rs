@@ -17,10 +17,11 @@ use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::check::{TERMS_AHEAD_MAX, within};
-use super::counts::{Counts, Open};
+use super::counts::Counts;
 use super::frame::FrameReader;
 use super::message::{self, Envelope, Purpose, Request, Response};
 use crate::clock;
+use crate::metrics::GaugeGuard;
 use crate::raft::lock;
 use crate::raft::peer::AskError;
 use crate::rpc::Octets;
@@ -48,7 +49,7 @@ pub(super) struct Link {
     shared: Arc<Shared>,
     outgoing: mpsc::Sender<Vec<u8>>,
     counts: Counts,
-    _open: Open,
+    _open: GaugeGuard,
     _end: DropGuard,
 }
 

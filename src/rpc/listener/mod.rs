@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::Duration;
 
-use prometheus_client::metrics::gauge::Gauge;
 use socket2::{Domain, Socket, TcpKeepalive, Type};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
@@ -21,11 +20,11 @@ use super::counts::{Counts, Refusal};
 use super::serve::Calls;
 use super::shares::Shares;
 use super::{BoxFuture, Service, serve, yamux};
-use crate::clients::{Clients, Full, Place};
+use crate::clients::{Clients, Full};
 use crate::clock;
 use crate::document::keys;
 use crate::log::OncePerMinute;
-use crate::metrics::Metrics;
+use crate::metrics::{GaugeGuard, Metrics};
 use crate::task::Tasks;
 use crate::tls::Tls;
 
@@ -260,14 +259,15 @@ fn admit(
     clients: &Arc<Clients>,
 ) -> Result<(), Full> {
     let place = clients.enter(peer.ip()).inspect_err(|full| {
-        server.counts.refused(match full {
+        let refusal = match full {
             Full::All => Refusal::Connections,
             Full::Client => Refusal::ClientConnections,
-        });
+        };
+        server.counts.refused.with([refusal.into()]).inc();
     })?;
     let serving = Arc::clone(server);
     server.tasks.spawn(async move {
-        let _open = Open::new(&serving.counts.open, place);
+        let _open = (GaugeGuard::new(&serving.counts.open), place);
         serving.serve(connection, peer).await;
     });
     Ok(())
@@ -275,18 +275,11 @@ fn admit(
 
 /// Tells operators whose connections are refused, once a minute for each address: agents that never
 /// get in show nowhere else.
+#[derive(Debug, smart_default::SmartDefault)]
 struct Refusals {
+    #[default(clock::now())]
     begin: Instant,
     told: OncePerMinute,
-}
-
-impl Default for Refusals {
-    fn default() -> Self {
-        Self {
-            begin: clock::now(),
-            told: OncePerMinute::default(),
-        }
-    }
 }
 
 impl Refusals {
@@ -307,28 +300,6 @@ impl Refusals {
                  of ulimit -n, at most 16,384; LimitNOFILE in its systemd unit raises that)"
             ),
         }
-    }
-}
-
-/// A connection that is counted as open, and its place.
-struct Open<'a> {
-    open: &'a Gauge,
-    _place: Place,
-}
-
-impl<'a> Open<'a> {
-    fn new(open: &'a Gauge, place: Place) -> Self {
-        open.inc();
-        Self {
-            open,
-            _place: place,
-        }
-    }
-}
-
-impl Drop for Open<'_> {
-    fn drop(&mut self) {
-        self.open.dec();
     }
 }
 

@@ -10,7 +10,6 @@
 //! **Invariant**: one connection at a time is being opened to a server; who asks meanwhile shares it,
 //! or its failure.
 
-mod counts;
 mod mux;
 mod places;
 
@@ -21,12 +20,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use self::counts::Counts;
 use self::mux::{Mux, UnderWay};
 use self::places::Places;
 use super::codec::{Budget, ValueReader};
@@ -34,7 +34,7 @@ use super::dial::{self, dial_from};
 use super::octet;
 use super::yamux::{Opener, Settings, Stream};
 use crate::clock;
-use crate::metrics::Metrics;
+use crate::metrics::{GaugeGuard, Metrics, figures};
 use crate::task::Tasks;
 use crate::tls::Tls;
 
@@ -76,7 +76,8 @@ impl Default for PoolConfig {
 }
 
 /// Why a call has no result. The texts are those that clients of the reference know.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum CallError {
     /// No connection, or no stream on it in time. Nothing was sent; a retry is safe.
     #[error("rpc error getting client: failed to get conn: {source}")]
@@ -97,6 +98,18 @@ pub enum CallError {
     /// No answer in time; the call may have been carried out.
     #[error("rpc error making call: no answer within {0:?}")]
     Deadline(Duration),
+}
+
+figures! {
+    /// Counts the calls to servers, of all pools of an agent together.
+    struct Counts {
+        muxes: Gauge = "rpc_client_sessions", "Sessions with servers that are kept for calls";
+        dials_failed: Counter = "rpc_client_dials_failed",
+            "Connections to servers that could not be opened";
+        calls: Counter = "rpc_client_calls", "Calls to servers";
+        failures: Counter[kind] = "rpc_client_calls_failed",
+            "Calls to servers without a result, by kind";
+    }
 }
 
 /// Muxes with servers. Clones share them, and the places for calls.
@@ -149,7 +162,7 @@ impl Pool {
             inner: Arc::new(Inner {
                 config,
                 budget: Budget::new(HELD_OCTETS_MAX),
-                counts: Counts::of(metrics),
+                counts: metrics.set(Counts::new),
                 tasks: tasks.clone(),
                 servers: Mutex::default(),
             }),
@@ -179,10 +192,12 @@ impl Pool {
         deadline: Instant,
     ) -> Result<Vec<u8>, CallError> {
         let inner = &self.inner;
-        inner.counts.call();
+        inner.counts.calls.inc();
         let places = self.places.at(server);
         let called = inner.call(server, places, method, body, deadline).await;
-        called.inspect_err(|error| inner.counts.failed(error))
+        called.inspect_err(|error| {
+            inner.counts.failures.with([error.into()]).inc();
+        })
     }
 
     /// Gives up a server that has failed. What waits for it fails now, instead of when the
@@ -304,10 +319,10 @@ impl Inner {
         let dialled = self.dial(server.address).await;
         server.dials.fetch_add(1, Ordering::AcqRel);
         let opener = dialled.inspect_err(|error| {
-            self.counts.dial_failed();
+            self.counts.dials_failed.inc();
             slot.failure = Some((error.kind(), error.to_string()));
         })?;
-        let mux = Arc::new(Mux::new(opener, self.counts.mux()));
+        let mux = Arc::new(Mux::new(opener, GaugeGuard::new(&self.counts.muxes)));
         slot.mux = Some(Arc::clone(&mux));
         drop(slot);
         self.close_when_idle(server, &mux);

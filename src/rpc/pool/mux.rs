@@ -11,8 +11,8 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::Instant;
 
 use super::CallError;
-use super::counts::GaugeGuard;
 use crate::clock;
+use crate::metrics::GaugeGuard;
 use crate::rpc::codec::{
     Budget, FrameError, HEADER_OCTETS_MAX, RequestHeader, ResponseHeader, ValueReader,
 };

@@ -79,7 +79,8 @@ impl Default for Settings {
 }
 
 /// Why a mux ended.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, thiserror::Error, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum MuxEnd {
     /// The peer closed the connection: how agents end it.
     #[error("closed by the peer")]
@@ -92,6 +93,7 @@ pub enum MuxEnd {
     Silent(Duration),
     /// The connection failed.
     #[error(transparent)]
+    #[strum(serialize = "failed")]
     Io(#[from] io::Error),
 }
 

@@ -321,7 +321,7 @@ impl Driver {
             }
         });
         if let Err(dropped) = opened {
-            counts.dropped(dropped.into());
+            counts.dropped(dropped);
             self.tell_of_dropped(dropped, from, now);
         }
         self.carry_out(protocol);

@@ -6,7 +6,7 @@ use super::*;
 
 /// Connections refused for a reason.
 fn refused(served: &Served, reason: Refusal) -> u64 {
-    served.counts.refusals(reason)
+    served.counts.refused.with([reason.into()]).get()
 }
 
 #[tokio::test]
