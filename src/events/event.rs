@@ -17,7 +17,7 @@ const VERSION: u64 = 1;
 const ID_CHARACTERS: usize = 36;
 
 /// An event. Empty filters let everybody through.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Event {
     /// Tells it from all others.
     pub id: Uuid,
@@ -120,14 +120,8 @@ impl Event {
     pub(super) fn receive(time: LamportTime, payload: &[u8]) -> Result<Self, ReceiveError> {
         let mut id = "";
         let mut event = Self {
-            id: Uuid::nil(),
-            name: String::new(),
-            payload: Vec::new(),
-            node_filter: String::new(),
-            service_filter: String::new(),
-            tag_filter: String::new(),
-            version: 0,
             time,
+            ..Self::default()
         };
         let mut reader = Reader::new(payload);
         for _ in 0..reader.map()? {
@@ -180,19 +174,15 @@ impl Event {
         let mut writer = Writer::new(&mut out);
         writer.map(texts + usize::from(!self.payload.is_empty()) + 1);
         for (key, text) in before.iter().filter(is_given) {
-            writer.text(key);
-            writer.text(text);
+            writer.key(key).text(text);
         }
         if !self.payload.is_empty() {
-            writer.text("p");
-            writer.octets(&self.payload);
+            writer.key("p").octets(&self.payload);
         }
         for (key, text) in after.iter().filter(is_given) {
-            writer.text(key);
-            writer.text(text);
+            writer.key(key).text(text);
         }
-        writer.text("v");
-        writer.unsigned(self.version);
+        writer.key("v").unsigned(self.version);
         out
     }
 }
@@ -294,8 +284,7 @@ mod tests {
             let mut out = Vec::new();
             let mut writer = Writer::new(&mut out);
             writer.map(1);
-            writer.text("ID");
-            writer.text(id);
+            writer.key("ID").text(id);
             assert_eq!(Event::receive(1, &out), Err(ReceiveError::Id), "{id:?}");
         }
     }
@@ -305,13 +294,12 @@ mod tests {
         let mut out = Vec::new();
         let mut writer = Writer::old(&mut out);
         writer.map(3);
-        writer.text("zz");
-        writer.array(1);
+        writer.key("zz").array(1);
         writer.nil();
-        writer.text("ID");
-        writer.text("e036def2-2710-317b-03ce-e525727c5be1");
-        writer.text("n");
-        writer.text("deploy");
+        writer
+            .key("ID")
+            .text("e036def2-2710-317b-03ce-e525727c5be1");
+        writer.key("n").text("deploy");
         assert_eq!(Event::receive(1, &out).unwrap().name, "deploy");
     }
 

@@ -12,7 +12,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::swim::Name;
-use crate::msgpack::{ReadError, Reader, Writer};
+use crate::msgpack::{ReadError, Reader, Writer, read_map};
 pub use crate::types::Coordinate;
 
 /// Dimensions of the space.
@@ -75,34 +75,30 @@ pub fn read_payload(payload: &[u8]) -> Result<Coordinate, PayloadError> {
         return Err(PayloadError::Version);
     }
     let mut reader = Reader::new(map);
-    let mut coordinate = Coordinate {
-        vector: [0.0; DIMENSIONS],
-        error: 0.0,
-        adjustment: 0.0,
-        height: 0.0,
-    };
-    let mut dimensions = 0;
-    for _ in 0..reader.map()? {
-        match reader.octets()? {
-            b"Adjustment" => coordinate.adjustment = reader.float()?,
-            b"Error" => coordinate.error = reader.float()?,
-            b"Height" => coordinate.height = reader.float()?,
-            b"Vec" => {
-                dimensions = reader.array()?;
-                if dimensions != DIMENSIONS {
-                    return Err(PayloadError::Dimensions(dimensions));
-                }
-                for place in &mut coordinate.vector {
-                    *place = reader.float()?;
-                }
-            }
-            _ => reader.skip()?,
-        }
-    }
+    read_map!(reader {
+        b"Adjustment" => adjustment = reader.float()?,
+        b"Error" => error = reader.float()?,
+        b"Height" => height = reader.float()?,
+        b"Vec" => vector = Some(read_vector(&mut reader)?),
+    });
+    Ok(Coordinate {
+        vector: vector.ok_or(PayloadError::Dimensions(0))?,
+        error,
+        adjustment,
+        height,
+    })
+}
+
+fn read_vector(reader: &mut Reader<'_>) -> Result<[f64; DIMENSIONS], PayloadError> {
+    let dimensions = reader.array()?;
     if dimensions != DIMENSIONS {
         return Err(PayloadError::Dimensions(dimensions));
     }
-    Ok(coordinate)
+    let mut vector = [0.0; DIMENSIONS];
+    for place in &mut vector {
+        *place = reader.float()?;
+    }
+    Ok(vector)
 }
 
 /// Appends what an answer to a ping carries, if `coordinate` is that of this node.
@@ -110,16 +106,10 @@ pub fn write_payload(coordinate: &Coordinate, out: &mut Vec<u8>) {
     out.push(VERSION);
     let mut writer = Writer::old(out);
     writer.map(4);
-    for (key, number) in [
-        ("Adjustment", coordinate.adjustment),
-        ("Error", coordinate.error),
-        ("Height", coordinate.height),
-    ] {
-        writer.text(key);
-        writer.float(number);
-    }
-    writer.text("Vec");
-    writer.array(DIMENSIONS);
+    writer.key("Adjustment").float(coordinate.adjustment);
+    writer.key("Error").float(coordinate.error);
+    writer.key("Height").float(coordinate.height);
+    writer.key("Vec").array(DIMENSIONS);
     for place in coordinate.vector {
         writer.float(place);
     }

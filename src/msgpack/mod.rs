@@ -11,6 +11,7 @@ mod reader;
 mod scanner;
 mod writer;
 
+pub(crate) use reader::read_map;
 pub use reader::{ReadError, Reader};
 pub use scanner::Scanner;
 pub use writer::{Dialect, Writer};

@@ -34,6 +34,26 @@ pub enum ReadError {
     },
 }
 
+/// Reads a map, in any order of keys, into one new variable for each row. Errors leave with `?`.
+///
+/// A missing key leaves the default. Unknown keys are skipped, so that fields of later releases do
+/// no harm; with `..part` at the end they are offered to `part.read` first.
+macro_rules! read_map {
+    ($reader:ident {
+        $($key:literal => $name:ident $(: $kind:ty)? = $value:expr,)* $(..$part:ident)?
+    }) => {
+        $(let mut $name $(: $kind)? = Default::default();)*
+        for _ in 0..$reader.map()? {
+            match $reader.octets()? {
+                $($key => $name = $value,)*
+                $(key if $part.read(key, $reader)? => {})?
+                _ => $reader.skip()?,
+            }
+        }
+    };
+}
+pub(crate) use read_map;
+
 /// Reads from a slice; what is read is borrowed from it.
 #[derive(Clone, Debug)]
 pub struct Reader<'a> {
@@ -99,6 +119,17 @@ impl<'a> Reader<'a> {
         self.bounded(count, 1)
     }
 
+    /// Reads an array, each value with `read`. The announced number reserves no memory.
+    ///
+    /// # Errors
+    /// As [`Reader::array`], or the first error of `read`.
+    pub fn list<T, E: From<ReadError>>(
+        &mut self,
+        mut read: impl FnMut(&mut Self) -> Result<T, E>,
+    ) -> Result<Vec<T>, E> {
+        (0..self.array()?).map(|_| read(self)).collect()
+    }
+
     /// Text or octets of either dialect; nil is empty.
     ///
     /// # Errors
@@ -115,7 +146,7 @@ impl<'a> Reader<'a> {
         self.take(count)
     }
 
-    /// The same as text.
+    /// Text of either dialect; nil is empty.
     ///
     /// # Errors
     /// As [`Reader::octets`], or it is not UTF-8.
@@ -209,7 +240,10 @@ impl<'a> Reader<'a> {
             0x80..=0x8f | 0xde | 0xdf => self.map()?.saturating_mul(2),
             0x90..=0x9f | 0xdc | 0xdd => self.array()?,
             0xa0..=0xbf | 0xd9..=0xdb | 0xc4..=0xc6 => return self.octets().map(drop),
-            marker => return self.skip_plain(marker),
+            _ => {
+                let (octets, _) = measure(self.rest)?.ok_or(ReadError::Truncated)?;
+                return self.take(octets).map(drop);
+            }
         };
         if values == 0 {
             return Ok(());
@@ -219,31 +253,6 @@ impl<'a> Reader<'a> {
             self.skip_below(depth)?;
         }
         Ok(())
-    }
-
-    fn skip_plain(&mut self, marker: u8) -> Result<(), ReadError> {
-        let octets = match marker {
-            0x00..=0x7f | 0xe0..=0xff | 0xc0 | 0xc2 | 0xc3 => 1,
-            0xcc | 0xd0 => 2,
-            0xcd | 0xd1 | 0xd4 => 3,
-            0xd5 => 4,
-            0xca | 0xce | 0xd2 => 5,
-            0xd6 => 6,
-            0xcb | 0xcf | 0xd3 => 9,
-            0xd7 => 10,
-            0xd8 => 18,
-            0xc7..=0xc9 => {
-                self.octet()?;
-                let count = match marker {
-                    0xc7 => self.length::<1>()?,
-                    0xc8 => self.length::<2>()?,
-                    _ => self.length::<4>()?,
-                };
-                return self.take(count.saturating_add(1)).map(drop);
-            }
-            marker => return Err(unexpected(marker, "a value")),
-        };
-        self.take(octets).map(drop)
     }
 
     fn integer(&mut self) -> Result<i128, ReadError> {
@@ -300,4 +309,46 @@ impl<'a> Reader<'a> {
 
 fn unexpected(marker: u8, expected: &'static str) -> ReadError {
     ReadError::Type { marker, expected }
+}
+
+/// Octets of the value without the values in it, and their number; `None` if the input ends before
+/// that is known.
+pub(super) fn measure(value: &[u8]) -> Result<Option<(usize, usize)>, ReadError> {
+    let Some((&marker, rest)) = value.split_first() else {
+        return Ok(None);
+    };
+    let fixed = |octets| Ok(Some((octets, 0)));
+    let (width, extra) = match marker {
+        0x00..=0x7f | 0xc0 | 0xc2 | 0xc3 | 0xe0..=0xff => return fixed(1),
+        0x80..=0x8f => return Ok(Some((1, 2 * usize::from(marker & 0x0f)))),
+        0x90..=0x9f => return Ok(Some((1, usize::from(marker & 0x0f)))),
+        0xa0..=0xbf => return fixed(1 + usize::from(marker & 0x1f)),
+        0xcc | 0xd0 => return fixed(2),
+        0xcd | 0xd1 | 0xd4 => return fixed(3),
+        0xd5 => return fixed(4),
+        0xca | 0xce | 0xd2 => return fixed(5),
+        0xd6 => return fixed(6),
+        0xcb | 0xcf | 0xd3 => return fixed(9),
+        0xd7 => return fixed(10),
+        0xd8 => return fixed(18),
+        0xc4 | 0xd9 => (1, 0),
+        0xc5 | 0xda | 0xdc | 0xde => (2, 0),
+        0xc6 | 0xdb | 0xdd | 0xdf => (4, 0),
+        // An extension has an octet for its type.
+        0xc7 => (1, 1),
+        0xc8 => (2, 1),
+        0xc9 => (4, 1),
+        0xc1 => return Err(unexpected(marker, "a value")),
+    };
+    let Some(length) = rest.get(..width) else {
+        return Ok(None);
+    };
+    let count = length
+        .iter()
+        .fold(0, |count: usize, octet| count << 8 | usize::from(*octet));
+    Ok(Some(match marker {
+        0xdc | 0xdd => (1 + width, count),
+        0xde | 0xdf => (1 + width, count.saturating_mul(2)),
+        _ => (count.saturating_add(1 + width + extra), 0),
+    }))
 }

@@ -1,6 +1,6 @@
 //! Finds where values end in input that arrives piece by piece.
 
-use super::reader::{DEPTH_MAX, ReadError};
+use super::reader::{DEPTH_MAX, ReadError, measure};
 
 /// Walks over values without reading them, and goes on where it stopped when more input is there.
 ///
@@ -59,51 +59,4 @@ impl Scanner {
             }
         }
     }
-}
-
-/// Octets of the value without the values in it, and their number; `None` if the input ends before
-/// that is known.
-fn measure(value: &[u8]) -> Result<Option<(usize, usize)>, ReadError> {
-    let Some((&marker, rest)) = value.split_first() else {
-        return Ok(None);
-    };
-    let fixed = |octets| Ok(Some((octets, 0)));
-    let (width, extra) = match marker {
-        0x00..=0x7f | 0xc0 | 0xc2 | 0xc3 | 0xe0..=0xff => return fixed(1),
-        0x80..=0x8f => return Ok(Some((1, 2 * usize::from(marker & 0x0f)))),
-        0x90..=0x9f => return Ok(Some((1, usize::from(marker & 0x0f)))),
-        0xa0..=0xbf => return fixed(1 + usize::from(marker & 0x1f)),
-        0xcc | 0xd0 => return fixed(2),
-        0xcd | 0xd1 | 0xd4 => return fixed(3),
-        0xd5 => return fixed(4),
-        0xca | 0xce | 0xd2 => return fixed(5),
-        0xd6 => return fixed(6),
-        0xcb | 0xcf | 0xd3 => return fixed(9),
-        0xd7 => return fixed(10),
-        0xd8 => return fixed(18),
-        0xc4 | 0xd9 => (1, 0),
-        0xc5 | 0xda | 0xdc | 0xde => (2, 0),
-        0xc6 | 0xdb | 0xdd | 0xdf => (4, 0),
-        // An extension has an octet for its type.
-        0xc7 => (1, 1),
-        0xc8 => (2, 1),
-        0xc9 => (4, 1),
-        0xc1 => {
-            return Err(ReadError::Type {
-                marker,
-                expected: "a value",
-            });
-        }
-    };
-    let Some(length) = rest.get(..width) else {
-        return Ok(None);
-    };
-    let count = length
-        .iter()
-        .fold(0, |count: usize, octet| count << 8 | usize::from(*octet));
-    Ok(Some(match marker {
-        0xdc | 0xdd => (1 + width, count),
-        0xde | 0xdf => (1 + width, count.saturating_mul(2)),
-        _ => (count.saturating_add(1 + width + extra), 0),
-    }))
 }

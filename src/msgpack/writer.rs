@@ -1,5 +1,7 @@
 //! Writes values one after the other.
 
+use std::net::IpAddr;
+
 /// How text and octets are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dialect {
@@ -43,6 +45,12 @@ impl<'b> Writer<'b> {
         }
     }
 
+    /// Writes a key of a map; its value is to follow.
+    pub fn key(&mut self, key: &str) -> &mut Self {
+        self.text(key);
+        self
+    }
+
     /// Begins an array of `values` values.
     pub fn array(&mut self, values: usize) {
         match u16::try_from(values) {
@@ -74,6 +82,30 @@ impl<'b> Writer<'b> {
             _ => self.marked(0xc6, &length(octets.len()).to_be_bytes()),
         }
         self.out.extend_from_slice(octets);
+    }
+
+    /// Octets, or nil where there are none, as Go writes an empty slice.
+    pub fn octets_or_nil(&mut self, octets: &[u8]) {
+        match octets {
+            [] => self.nil(),
+            _ => self.octets(octets),
+        }
+    }
+
+    /// Begins an array like [`Writer::array`], but writes nil for an empty one, as Go does.
+    pub fn array_or_nil(&mut self, values: usize) {
+        match values {
+            0 => self.nil(),
+            _ => self.array(values),
+        }
+    }
+
+    /// An address as 4 or 16 octets.
+    pub fn ip(&mut self, address: IpAddr) {
+        match address {
+            IpAddr::V4(address) => self.octets(&address.octets()),
+            IpAddr::V6(address) => self.octets(&address.octets()),
+        }
     }
 
     /// A whole number that is not negative, in the shortest form.

@@ -1,9 +1,9 @@
 //! What the pool asks of itself, in queries whose names begin with `_serf_`.
 
 use super::members::Record;
-use super::message::{MessageError, read_map, write_ip_address};
+use super::message::{MessageError, body_of};
 use super::{KeyAnswer, KeyOperation, Query, meta};
-use crate::msgpack::{Reader, Writer};
+use crate::msgpack::{Writer, read_map};
 
 /// Whether anybody is there: the acknowledgement is all.
 pub(super) const PING: &str = "_serf_ping";
@@ -22,11 +22,11 @@ const KEY_ANSWER: u8 = 8;
 /// The payload of an answer to a key query is none.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("answer to a key query is malformed: {0}")]
-pub struct KeyAnswerError(String);
+pub struct KeyAnswerError(MessageError);
 
-impl From<MessageError> for KeyAnswerError {
-    fn from(cause: MessageError) -> Self {
-        Self(cause.to_string())
+impl<E: Into<MessageError>> From<E> for KeyAnswerError {
+    fn from(cause: E) -> Self {
+        Self(cause.into())
     }
 }
 
@@ -43,8 +43,7 @@ impl Query {
         let mut payload = vec![KEY_REQUEST];
         let mut writer = Writer::old(&mut payload);
         writer.map(1);
-        writer.text("Key");
-        writer.octets(key);
+        writer.key("Key").octets(key);
         Self {
             name: name.to_owned(),
             payload,
@@ -67,19 +66,8 @@ pub(super) fn key_operation(
     if !matches!(name, INSTALL | USE | REMOVE | LIST) {
         return Ok(None);
     }
-    let (kind, body) = payload.split_first().ok_or(MessageError::Empty)?;
-    if *kind != KEY_REQUEST {
-        return Err(MessageError::Type(*kind));
-    }
-    let mut key: &[u8] = &[];
-    read_map(&mut Reader::new(body), |name, value| {
-        if name != b"Key" {
-            return Ok(false);
-        }
-        key = value.octets()?;
-        Ok(true)
-    })?;
-    let key = key.to_vec();
+    let mut reader = body_of(payload, KEY_REQUEST)?;
+    read_map!(reader { b"Key" => key = reader.octets()?.to_vec(), });
     Ok(Some(match name {
         INSTALL => KeyOperation::Install(key),
         USE => KeyOperation::Use(key),
@@ -96,41 +84,20 @@ pub(super) fn conflict_answer(record: Option<&Record>) -> Vec<u8> {
         writer.nil();
         return payload;
     };
-    let [
-        least,
-        greatest,
-        spoken,
-        delegate_least,
-        delegate_greatest,
-        delegate_spoken,
-    ] = record.versions.0;
+    let [least, greatest, spoken, delegate @ ..] = record.versions.0;
+    let [delegate_least, delegate_greatest, delegate_spoken] = delegate;
     writer.map(11);
-    writer.text("Addr");
-    write_ip_address(record.address.ip(), &mut writer);
-    for (key, version) in [
-        ("DelegateCur", delegate_spoken),
-        ("DelegateMax", delegate_greatest),
-        ("DelegateMin", delegate_least),
-    ] {
-        writer.text(key);
-        writer.unsigned(version);
-    }
-    writer.text("Name");
-    writer.text(&record.name);
-    writer.text("Port");
-    writer.unsigned(record.address.port());
-    for (key, version) in [
-        ("ProtocolCur", spoken),
-        ("ProtocolMax", greatest),
-        ("ProtocolMin", least),
-    ] {
-        writer.text(key);
-        writer.unsigned(version);
-    }
-    writer.text("Status");
-    writer.unsigned(record.status as u8);
-    writer.text("Tags");
-    meta::write(&record.tags, &mut writer);
+    writer.key("Addr").ip(record.address.ip());
+    writer.key("DelegateCur").unsigned(delegate_spoken);
+    writer.key("DelegateMax").unsigned(delegate_greatest);
+    writer.key("DelegateMin").unsigned(delegate_least);
+    writer.key("Name").text(&record.name);
+    writer.key("Port").unsigned(record.address.port());
+    writer.key("ProtocolCur").unsigned(spoken);
+    writer.key("ProtocolMax").unsigned(greatest);
+    writer.key("ProtocolMin").unsigned(least);
+    writer.key("Status").unsigned(record.status as u8);
+    meta::write(&record.tags, writer.key("Tags"));
     payload
 }
 
@@ -140,26 +107,19 @@ impl KeyAnswer {
     /// # Errors
     /// It is none.
     pub fn decode(payload: &[u8]) -> Result<Self, KeyAnswerError> {
-        let (kind, body) = payload.split_first().ok_or(MessageError::Empty)?;
-        if *kind != KEY_ANSWER {
-            return Err(MessageError::Type(*kind).into());
-        }
-        let mut answer = Self::default();
-        read_map(&mut Reader::new(body), |name, value| {
-            match name {
-                b"Result" => answer.done = value.boolean()?,
-                b"Message" => value.text()?.clone_into(&mut answer.message),
-                b"PrimaryKey" => value.text()?.clone_into(&mut answer.primary),
-                b"Keys" => {
-                    for _ in 0..value.array()? {
-                        answer.keys.push(value.text()?.to_owned());
-                    }
-                }
-                _ => return Ok(false),
-            }
-            Ok(true)
-        })?;
-        Ok(answer)
+        let mut reader = body_of(payload, KEY_ANSWER)?;
+        read_map!(reader {
+            b"Result" => done = reader.boolean()?,
+            b"Message" => message = reader.text()?.to_owned(),
+            b"PrimaryKey" => primary = reader.text()?.to_owned(),
+            b"Keys" => keys = reader.list(|reader| reader.text().map(str::to_owned))?,
+        });
+        Ok(Self {
+            done,
+            message,
+            keys,
+            primary,
+        })
     }
 
     /// The payload that tells it.
@@ -167,21 +127,13 @@ impl KeyAnswer {
         let mut payload = vec![KEY_ANSWER];
         let mut writer = Writer::old(&mut payload);
         writer.map(4);
-        writer.text("Keys");
-        if self.keys.is_empty() {
-            writer.nil();
-        } else {
-            writer.array(self.keys.len());
-            for key in &self.keys {
-                writer.text(key);
-            }
+        writer.key("Keys").array_or_nil(self.keys.len());
+        for key in &self.keys {
+            writer.text(key);
         }
-        writer.text("Message");
-        writer.text(&self.message);
-        writer.text("PrimaryKey");
-        writer.text(&self.primary);
-        writer.text("Result");
-        writer.boolean(self.done);
+        writer.key("Message").text(&self.message);
+        writer.key("PrimaryKey").text(&self.primary);
+        writer.key("Result").boolean(self.done);
         payload
     }
 

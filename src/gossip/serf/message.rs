@@ -1,10 +1,11 @@
 //! The messages of this layer as octets: a type octet, then a map with sorted keys, in the old
 //! dialect. Read in any order and either dialect, borrowed, unknown keys left out.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use super::LamportTime;
-use crate::msgpack::{ReadError, Reader, Writer};
+use crate::gossip::wire::{self, NAME_OCTETS_MAX};
+use crate::msgpack::{ReadError, Reader, Writer, read_map};
 
 /// Type octet that memberlist puts before every message of this layer.
 pub(super) const USER: u8 = 8;
@@ -19,8 +20,6 @@ const RELAY: u8 = 9;
 
 /// Octets of a message that is taken in at most; nothing that fits a packet comes near it.
 const OCTETS_MAX: usize = 9 * 1_024;
-/// Octets of a node's name at most.
-const NAME_OCTETS_MAX: usize = 255;
 
 /// Flag of a query: each is to acknowledge at once.
 pub(super) const FLAG_ACKNOWLEDGE: u32 = 1;
@@ -141,12 +140,12 @@ impl<'a> Message<'a> {
     /// Appends the message without memberlist's type octet.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         match self {
-            Self::Leave(leave) => write_leave(leave, out),
-            Self::Join(join) => write_join(join, out),
-            Self::Event(event) => write_event(event, out),
-            Self::Query(query) => write_query(query, out),
-            Self::Answer(answer) => write_answer(answer, out),
-            Self::Relay(relay) => write_relay(relay, out),
+            Self::Leave(leave) => write_leave(leave, begin(LEAVE, out)),
+            Self::Join(join) => write_join(join, begin(JOIN, out)),
+            Self::Event(event) => write_event(event, begin(EVENT, out)),
+            Self::Query(query) => write_query(query, begin(QUERY, out)),
+            Self::Answer(answer) => write_answer(answer, begin(ANSWER, out)),
+            Self::Relay(relay) => write_relay(relay, begin(RELAY, out)),
         }
     }
 
@@ -155,46 +154,6 @@ impl<'a> Message<'a> {
         let mut octets = vec![USER];
         self.encode(&mut octets);
         octets
-    }
-}
-
-/// Reads a map; `take` reads the value of each key that it knows and says whether it did.
-pub(super) fn read_map<'a>(
-    reader: &mut Reader<'a>,
-    mut take: impl FnMut(&'a [u8], &mut Reader<'a>) -> Result<bool, MessageError>,
-) -> Result<(), MessageError> {
-    for _ in 0..reader.map()? {
-        let key = reader.octets()?;
-        if !take(key, reader)? {
-            reader.skip()?;
-        }
-    }
-    Ok(())
-}
-
-/// An address of 4 or 16 octets.
-pub(super) fn ip_address(octets: &[u8]) -> Option<IpAddr> {
-    if let Ok(octets) = <[u8; 4]>::try_from(octets) {
-        return Some(octets.into());
-    }
-    let octets = <[u8; 16]>::try_from(octets).ok()?;
-    Some(IpAddr::from(octets).to_canonical())
-}
-
-/// The octets of an address.
-pub(super) fn write_ip_address(address: IpAddr, writer: &mut Writer<'_>) {
-    match address {
-        IpAddr::V4(address) => writer.octets(&address.octets()),
-        IpAddr::V6(address) => writer.octets(&address.octets()),
-    }
-}
-
-/// Octets, or nil where there are none, as Go writes an empty slice.
-pub(super) fn write_octets(octets: &[u8], writer: &mut Writer<'_>) {
-    if octets.is_empty() {
-        writer.nil();
-    } else {
-        writer.octets(octets);
     }
 }
 
@@ -207,118 +166,93 @@ fn node_name(name: &str) -> Result<&str, MessageError> {
 }
 
 fn socket_address(octets: &[u8], port: u16) -> Result<SocketAddr, MessageError> {
-    let address = ip_address(octets).ok_or(MessageError::Field("address"))?;
-    Ok(SocketAddr::new(address, port))
+    wire::address(octets, port).map_err(|_| MessageError::Field("address"))
+}
+
+/// Appends the type octet `kind`; the body is to follow.
+pub(super) fn begin(kind: u8, out: &mut Vec<u8>) -> Writer<'_> {
+    out.push(kind);
+    Writer::old(out)
+}
+
+/// Opens the body behind the type octet `kind`.
+pub(super) fn body_of(octets: &[u8], kind: u8) -> Result<Reader<'_>, MessageError> {
+    match octets {
+        [] => Err(MessageError::Empty),
+        [first, body @ ..] if *first == kind => Ok(Reader::new(body)),
+        [first, ..] => Err(MessageError::Type(*first)),
+    }
 }
 
 fn read_leave(mut reader: Reader<'_>) -> Result<Leave<'_>, MessageError> {
-    let (mut time, mut node, mut prune) = (0, "", false);
-    read_map(&mut reader, |key, value| {
-        match key {
-            b"LTime" => time = value.unsigned()?,
-            b"Node" => node = value.text()?,
-            b"Prune" => prune = value.boolean()?,
-            _ => return Ok(false),
-        }
-        Ok(true)
-    })?;
+    read_map!(reader {
+        b"LTime" => time = reader.unsigned()?,
+        b"Node" => node = reader.text()?,
+        b"Prune" => prune = reader.boolean()?,
+    });
     let node = node_name(node)?;
     Ok(Leave { time, node, prune })
 }
 
-fn write_leave(leave: &Leave<'_>, out: &mut Vec<u8>) {
-    out.push(LEAVE);
-    let mut writer = Writer::old(out);
+fn write_leave(leave: &Leave<'_>, mut writer: Writer<'_>) {
     writer.map(3);
-    writer.text("LTime");
-    writer.unsigned(leave.time);
-    writer.text("Node");
-    writer.text(leave.node);
-    writer.text("Prune");
-    writer.boolean(leave.prune);
+    writer.key("LTime").unsigned(leave.time);
+    writer.key("Node").text(leave.node);
+    writer.key("Prune").boolean(leave.prune);
 }
 
 fn read_join(mut reader: Reader<'_>) -> Result<Join<'_>, MessageError> {
-    let (mut time, mut node) = (0, "");
-    read_map(&mut reader, |key, value| {
-        match key {
-            b"LTime" => time = value.unsigned()?,
-            b"Node" => node = value.text()?,
-            _ => return Ok(false),
-        }
-        Ok(true)
-    })?;
+    read_map!(reader {
+        b"LTime" => time = reader.unsigned()?,
+        b"Node" => node = reader.text()?,
+    });
     let node = node_name(node)?;
     Ok(Join { time, node })
 }
 
-fn write_join(join: &Join<'_>, out: &mut Vec<u8>) {
-    out.push(JOIN);
-    let mut writer = Writer::old(out);
+fn write_join(join: &Join<'_>, mut writer: Writer<'_>) {
     writer.map(2);
-    writer.text("LTime");
-    writer.unsigned(join.time);
-    writer.text("Node");
-    writer.text(join.node);
+    writer.key("LTime").unsigned(join.time);
+    writer.key("Node").text(join.node);
 }
 
 fn read_event(mut reader: Reader<'_>) -> Result<Event<'_>, MessageError> {
-    let mut event = Event {
-        time: 0,
-        name: "",
-        payload: &[],
-        coalesce: false,
-    };
-    read_map(&mut reader, |key, value| {
-        match key {
-            b"LTime" => event.time = value.unsigned()?,
-            b"Name" => event.name = value.text()?,
-            b"Payload" => event.payload = value.octets()?,
-            b"CC" => event.coalesce = value.boolean()?,
-            _ => return Ok(false),
-        }
-        Ok(true)
-    })?;
-    Ok(event)
+    read_map!(reader {
+        b"LTime" => time = reader.unsigned()?,
+        b"Name" => name = reader.text()?,
+        b"Payload" => payload = reader.octets()?,
+        b"CC" => coalesce = reader.boolean()?,
+    });
+    Ok(Event {
+        time,
+        name,
+        payload,
+        coalesce,
+    })
 }
 
-fn write_event(event: &Event<'_>, out: &mut Vec<u8>) {
-    out.push(EVENT);
-    let mut writer = Writer::old(out);
+fn write_event(event: &Event<'_>, mut writer: Writer<'_>) {
     writer.map(4);
-    writer.text("CC");
-    writer.boolean(event.coalesce);
-    writer.text("LTime");
-    writer.unsigned(event.time);
-    writer.text("Name");
-    writer.text(event.name);
-    writer.text("Payload");
-    write_octets(event.payload, &mut writer);
+    writer.key("CC").boolean(event.coalesce);
+    writer.key("LTime").unsigned(event.time);
+    writer.key("Name").text(event.name);
+    writer.key("Payload").octets_or_nil(event.payload);
 }
 
 fn read_query(mut reader: Reader<'_>) -> Result<Query<'_>, MessageError> {
-    let (mut address, mut port): (&[u8], u16) = (&[], 0);
-    let (mut time, mut id, mut source, mut flags) = (0, 0, "", 0);
-    let (mut relay_factor, mut timeout, mut name) = (0, 0_i64, "");
-    let mut filters = Vec::new();
-    let mut payload: &[u8] = &[];
-    read_map(&mut reader, |key, value| {
-        match key {
-            b"LTime" => time = value.unsigned()?,
-            b"ID" => id = value.unsigned()?,
-            b"Addr" => address = value.octets()?,
-            b"Port" => port = value.unsigned()?,
-            b"SourceNode" => source = value.text()?,
-            b"Filters" => filters = read_filters(value)?,
-            b"Flags" => flags = value.unsigned()?,
-            b"RelayFactor" => relay_factor = value.unsigned()?,
-            b"Timeout" => timeout = value.signed()?,
-            b"Name" => name = value.text()?,
-            b"Payload" => payload = value.octets()?,
-            _ => return Ok(false),
-        }
-        Ok(true)
-    })?;
+    read_map!(reader {
+        b"LTime" => time = reader.unsigned()?,
+        b"ID" => id = reader.unsigned()?,
+        b"Addr" => address = reader.octets()?,
+        b"Port" => port = reader.unsigned()?,
+        b"SourceNode" => source = reader.text()?,
+        b"Filters" => filters = read_filters(&mut reader)?,
+        b"Flags" => flags = reader.unsigned()?,
+        b"RelayFactor" => relay_factor = reader.unsigned()?,
+        b"Timeout" => timeout: i64 = reader.signed()?,
+        b"Name" => name = reader.text()?,
+        b"Payload" => payload = reader.octets()?,
+    });
     Ok(Query {
         time,
         id,
@@ -334,66 +268,38 @@ fn read_query(mut reader: Reader<'_>) -> Result<Query<'_>, MessageError> {
 }
 
 fn read_filters<'a>(reader: &mut Reader<'a>) -> Result<Vec<&'a [u8]>, MessageError> {
-    let mut filters = Vec::new();
-    for _ in 0..reader.array()? {
-        let filter = reader.octets()?;
-        if filter.is_empty() {
-            return Err(MessageError::Field("empty filter"));
-        }
-        filters.push(filter);
-    }
-    Ok(filters)
+    reader.list(|reader| match reader.octets()? {
+        [] => Err(MessageError::Field("empty filter")),
+        filter => Ok(filter),
+    })
 }
 
-fn write_query(query: &Query<'_>, out: &mut Vec<u8>) {
-    out.push(QUERY);
-    let mut writer = Writer::old(out);
+fn write_query(query: &Query<'_>, mut writer: Writer<'_>) {
     writer.map(11);
-    writer.text("Addr");
-    write_ip_address(query.address.ip(), &mut writer);
-    writer.text("Filters");
-    if query.filters.is_empty() {
-        writer.nil();
-    } else {
-        writer.array(query.filters.len());
-        for filter in &query.filters {
-            writer.octets(filter);
-        }
+    writer.key("Addr").ip(query.address.ip());
+    writer.key("Filters").array_or_nil(query.filters.len());
+    for filter in &query.filters {
+        writer.octets(filter);
     }
-    writer.text("Flags");
-    writer.unsigned(query.flags);
-    writer.text("ID");
-    writer.unsigned(query.id);
-    writer.text("LTime");
-    writer.unsigned(query.time);
-    writer.text("Name");
-    writer.text(query.name);
-    writer.text("Payload");
-    write_octets(query.payload, &mut writer);
-    writer.text("Port");
-    writer.unsigned(query.address.port());
-    writer.text("RelayFactor");
-    writer.unsigned(query.relay_factor);
-    writer.text("SourceNode");
-    writer.text(query.source);
-    writer.text("Timeout");
-    writer.unsigned(query.timeout_nanoseconds);
+    writer.key("Flags").unsigned(query.flags);
+    writer.key("ID").unsigned(query.id);
+    writer.key("LTime").unsigned(query.time);
+    writer.key("Name").text(query.name);
+    writer.key("Payload").octets_or_nil(query.payload);
+    writer.key("Port").unsigned(query.address.port());
+    writer.key("RelayFactor").unsigned(query.relay_factor);
+    writer.key("SourceNode").text(query.source);
+    writer.key("Timeout").unsigned(query.timeout_nanoseconds);
 }
 
 fn read_answer(mut reader: Reader<'_>) -> Result<Answer<'_>, MessageError> {
-    let (mut time, mut id, mut from, mut flags) = (0, 0, "", 0_u32);
-    let mut payload: &[u8] = &[];
-    read_map(&mut reader, |key, value| {
-        match key {
-            b"LTime" => time = value.unsigned()?,
-            b"ID" => id = value.unsigned()?,
-            b"From" => from = value.text()?,
-            b"Flags" => flags = value.unsigned()?,
-            b"Payload" => payload = value.octets()?,
-            _ => return Ok(false),
-        }
-        Ok(true)
-    })?;
+    read_map!(reader {
+        b"LTime" => time = reader.unsigned()?,
+        b"ID" => id = reader.unsigned()?,
+        b"From" => from = reader.text()?,
+        b"Flags" => flags: u32 = reader.unsigned()?,
+        b"Payload" => payload = reader.octets()?,
+    });
     Ok(Answer {
         time,
         id,
@@ -403,44 +309,28 @@ fn read_answer(mut reader: Reader<'_>) -> Result<Answer<'_>, MessageError> {
     })
 }
 
-fn write_answer(answer: &Answer<'_>, out: &mut Vec<u8>) {
-    out.push(ANSWER);
-    let mut writer = Writer::old(out);
+fn write_answer(answer: &Answer<'_>, mut writer: Writer<'_>) {
     writer.map(5);
-    writer.text("Flags");
-    writer.unsigned(if answer.acknowledgement {
-        FLAG_ACKNOWLEDGEMENT
-    } else {
-        0
-    });
-    writer.text("From");
-    writer.text(answer.from);
-    writer.text("ID");
-    writer.unsigned(answer.id);
-    writer.text("LTime");
-    writer.unsigned(answer.time);
-    writer.text("Payload");
-    write_octets(answer.payload, &mut writer);
+    let flags = u32::from(answer.acknowledgement) * FLAG_ACKNOWLEDGEMENT;
+    writer.key("Flags").unsigned(flags);
+    writer.key("From").text(answer.from);
+    writer.key("ID").unsigned(answer.id);
+    writer.key("LTime").unsigned(answer.time);
+    writer.key("Payload").octets_or_nil(answer.payload);
 }
 
 fn read_relay(mut reader: Reader<'_>) -> Result<Relay<'_>, MessageError> {
-    let (mut address, mut port): (&[u8], u16) = (&[], 0);
-    let mut node = "";
-    read_map(&mut reader, |key, value| {
-        match key {
-            b"DestAddr" => read_map(value, |key, value| {
-                match key {
-                    b"IP" => address = value.octets()?,
-                    b"Port" => port = value.unsigned()?,
-                    _ => return Ok(false),
-                }
-                Ok(true)
-            })?,
-            b"DestName" => node = value.text()?,
-            _ => return Ok(false),
-        }
-        Ok(true)
-    })?;
+    read_map!(reader {
+        b"DestAddr" => destination = {
+            read_map!(reader {
+                b"IP" => address = reader.octets()?,
+                b"Port" => port = reader.unsigned()?,
+            });
+            (address, port)
+        },
+        b"DestName" => node = reader.text()?,
+    });
+    let (address, port) = destination;
     Ok(Relay {
         address: socket_address(address, port)?,
         node,
@@ -448,20 +338,13 @@ fn read_relay(mut reader: Reader<'_>) -> Result<Relay<'_>, MessageError> {
     })
 }
 
-fn write_relay(relay: &Relay<'_>, out: &mut Vec<u8>) {
-    out.push(RELAY);
-    let mut writer = Writer::old(out);
+fn write_relay(relay: &Relay<'_>, mut writer: Writer<'_>) {
     writer.map(2);
-    writer.text("DestAddr");
-    writer.map(3);
-    writer.text("IP");
-    write_ip_address(relay.address.ip(), &mut writer);
-    writer.text("Port");
-    writer.unsigned(relay.address.port());
-    writer.text("Zone");
-    writer.text("");
-    writer.text("DestName");
-    writer.text(relay.node);
+    writer.key("DestAddr").map(3);
+    writer.key("IP").ip(relay.address.ip());
+    writer.key("Port").unsigned(relay.address.port());
+    writer.key("Zone").text("");
+    writer.key("DestName").text(relay.node);
     writer.raw(relay.inner);
 }
 

@@ -75,8 +75,7 @@ pub(super) fn reconnect_timeout(tags: &Tags) -> Option<Duration> {
 pub(super) fn write(tags: &Tags, writer: &mut Writer<'_>) {
     writer.map(tags.len());
     for (key, value) in tags {
-        writer.text(key);
-        writer.text(value);
+        writer.key(key).text(value);
     }
 }
 

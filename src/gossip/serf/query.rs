@@ -7,11 +7,11 @@ use std::time::Duration;
 use regex::RegexBuilder;
 
 use super::clock::Clock;
-use super::message::{MessageError, read_map};
+use super::message::MessageError;
 use super::{LamportTime, QueryId, Tags};
 use crate::gossip::actions::Time;
 use crate::gossip::swim::Name;
-use crate::msgpack::{Reader, Writer};
+use crate::msgpack::{Reader, Writer, read_map};
 
 /// Points in time whose queries are remembered; what is older is dropped unread.
 const SLOTS: u64 = 512;
@@ -85,15 +85,10 @@ fn matches(filter: &[u8], own: &str, tags: &Tags) -> Result<bool, MessageError> 
             Ok(named)
         }
         FILTER_TAG => {
-            let (mut tag, mut expression) = ("", "");
-            read_map(&mut reader, |key, value| {
-                match key {
-                    b"Tag" => tag = value.text()?,
-                    b"Expr" => expression = value.text()?,
-                    _ => return Ok(false),
-                }
-                Ok(true)
-            })?;
+            read_map!(reader {
+                b"Tag" => tag = reader.text()?,
+                b"Expr" => expression = reader.text()?,
+            });
             if expression.len() > EXPRESSION_OCTETS_MAX {
                 return Err(MessageError::Field("expression of a filter"));
             }

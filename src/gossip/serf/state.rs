@@ -3,11 +3,14 @@
 use super::LamportTime;
 use super::event::Events;
 use super::members::Members;
-use super::message::{self, MessageError, read_map, write_octets};
-use crate::msgpack::{Reader, Writer};
+use super::message::{self, MessageError};
+use crate::msgpack::{ReadError, Reader, Writer, read_map};
 use crate::types::MemberStatus;
 
-/// What the other side knows, borrowed from the push/pull.
+/// Time, name and payload of a recent event.
+type TimedEvent<'a> = (LamportTime, &'a str, &'a [u8]);
+
+/// The state of the other side, borrowed from the push/pull.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct State<'a> {
     pub(super) time: LamportTime,
@@ -17,77 +20,63 @@ pub(super) struct State<'a> {
     pub(super) statuses: Vec<(&'a str, LamportTime)>,
     /// Members that have left.
     pub(super) left: Vec<&'a str>,
-    /// Time, name and payload of late events.
-    pub(super) events: Vec<(LamportTime, &'a str, &'a [u8])>,
+    pub(super) events: Vec<TimedEvent<'a>>,
 }
 
 impl<'a> State<'a> {
     /// Reads a state with its type octet.
     pub(super) fn decode(octets: &'a [u8]) -> Result<Self, MessageError> {
-        let (kind, body) = octets.split_first().ok_or(MessageError::Empty)?;
-        if *kind != message::STATE {
-            return Err(MessageError::Type(*kind));
-        }
-        let mut state = Self::default();
-        read_map(&mut Reader::new(body), |key, value| {
-            match key {
-                b"LTime" => state.time = value.unsigned()?,
-                b"EventLTime" => state.event_time = value.unsigned()?,
-                b"QueryLTime" => state.query_time = value.unsigned()?,
-                b"StatusLTimes" => {
-                    for _ in 0..value.map()? {
-                        let name = value.text()?;
-                        state.statuses.push((name, value.unsigned()?));
-                    }
-                }
-                b"LeftMembers" => {
-                    for _ in 0..value.array()? {
-                        state.left.push(value.text()?);
-                    }
-                }
-                b"Events" => read_events(value, &mut state.events)?,
-                _ => return Ok(false),
-            }
-            Ok(true)
-        })?;
-        Ok(state)
+        let mut reader = message::body_of(octets, message::STATE)?;
+        read_map!(reader {
+            b"LTime" => time = reader.unsigned()?,
+            b"EventLTime" => event_time = reader.unsigned()?,
+            b"QueryLTime" => query_time = reader.unsigned()?,
+            b"StatusLTimes" => statuses = read_statuses(&mut reader)?,
+            b"LeftMembers" => left = reader.list(Reader::text)?,
+            b"Events" => events = read_events(&mut reader)?,
+        });
+        Ok(Self {
+            time,
+            event_time,
+            query_time,
+            statuses,
+            left,
+            events,
+        })
     }
 }
 
-fn read_events<'a>(
-    reader: &mut Reader<'a>,
-    events: &mut Vec<(LamportTime, &'a str, &'a [u8])>,
-) -> Result<(), MessageError> {
+fn read_statuses<'a>(reader: &mut Reader<'a>) -> Result<Vec<(&'a str, LamportTime)>, ReadError> {
+    let pairs = (0..reader.map()?).map(|_| Ok((reader.text()?, reader.unsigned()?)));
+    pairs.collect()
+}
+
+fn read_events<'a>(reader: &mut Reader<'a>) -> Result<Vec<TimedEvent<'a>>, ReadError> {
+    let mut events = Vec::new();
     for _ in 0..reader.array()? {
         // Peers send one slot for each of 512 times, mostly nil, which reads as an empty map.
         let first = events.len();
         let mut time = 0;
-        read_map(reader, |key, value| {
-            match key {
-                b"LTime" => time = value.unsigned()?,
+        for _ in 0..reader.map()? {
+            match reader.octets()? {
+                b"LTime" => time = reader.unsigned()?,
                 b"Events" => {
-                    for _ in 0..value.array()? {
-                        let (mut name, mut payload): (&str, &[u8]) = ("", &[]);
-                        read_map(value, |key, value| {
-                            match key {
-                                b"Name" => name = value.text()?,
-                                b"Payload" => payload = value.octets()?,
-                                _ => return Ok(false),
-                            }
-                            Ok(true)
-                        })?;
+                    for _ in 0..reader.array()? {
+                        read_map!(reader {
+                            b"Name" => name = reader.text()?,
+                            b"Payload" => payload = reader.octets()?,
+                        });
                         events.push((0, name, payload));
                     }
                 }
-                _ => return Ok(false),
+                _ => reader.skip()?,
             }
-            Ok(true)
-        })?;
+        }
         for event in events.iter_mut().skip(first) {
             event.0 = time;
         }
     }
-    Ok(())
+    Ok(events)
 }
 
 /// Appends this node's state. A leaving member is left out: its time is that of its leave, and a
@@ -100,50 +89,39 @@ pub(super) fn write(
 ) {
     let [time, event_time, query_time] = times;
     let of = |status| members.iter().filter(move |record| record.status == status);
-    out.push(message::STATE);
-    let mut writer = Writer::old(out);
+    let mut writer = message::begin(message::STATE, out);
     writer.map(6);
-    writer.text("EventLTime");
-    writer.unsigned(event_time);
-    writer.text("Events");
-    write_events(events, &mut writer);
-    writer.text("LTime");
-    writer.unsigned(time);
-    writer.text("LeftMembers");
-    writer.array(members.count(MemberStatus::Left));
+    writer.key("EventLTime").unsigned(event_time);
+    write_events(events, writer.key("Events"));
+    writer.key("LTime").unsigned(time);
+    writer
+        .key("LeftMembers")
+        .array(members.count(MemberStatus::Left));
     for record in of(MemberStatus::Left) {
         writer.text(&record.name);
     }
-    writer.text("QueryLTime");
-    writer.unsigned(query_time);
-    writer.text("StatusLTimes");
-    writer.map(members.len() - members.count(MemberStatus::Leaving));
+    writer.key("QueryLTime").unsigned(query_time);
+    writer
+        .key("StatusLTimes")
+        .map(members.len() - members.count(MemberStatus::Leaving));
     for record in members.iter() {
         if record.status != MemberStatus::Leaving {
-            writer.text(&record.name);
-            writer.unsigned(record.status_time);
+            writer.key(&record.name).unsigned(record.status_time);
         }
     }
 }
 
 /// Only the times at which there was something: peers take them as well as all 512.
 fn write_events(events: &Events, writer: &mut Writer<'_>) {
-    if events.slots().len() == 0 {
-        return writer.nil();
-    }
-    writer.array(events.slots().len());
+    writer.array_or_nil(events.slots().len());
     for slot in events.slots() {
         writer.map(2);
-        writer.text("Events");
-        writer.array(slot.events.len());
+        writer.key("Events").array(slot.events.len());
         for (name, payload) in &slot.events {
             writer.map(2);
-            writer.text("Name");
-            writer.text(name);
-            writer.text("Payload");
-            write_octets(payload, writer);
+            writer.key("Name").text(name);
+            writer.key("Payload").octets_or_nil(payload);
         }
-        writer.text("LTime");
-        writer.unsigned(slot.time);
+        writer.key("LTime").unsigned(slot.time);
     }
 }

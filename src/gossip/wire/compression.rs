@@ -5,9 +5,8 @@ use std::fmt;
 
 use weezl::{BitOrder, LzwStatus, decode, encode};
 
-use super::fields::read_map;
 use super::{MessageError, kind};
-use crate::msgpack::{Reader, Writer};
+use crate::msgpack::{Reader, Writer, read_map};
 
 /// Bits of a literal.
 const LITERAL_BITS: u8 = 8;
@@ -99,23 +98,17 @@ pub(super) fn append_stream(content: &[u8], out: &mut Vec<u8>) {
     out.push(kind::COMPRESSED);
     let mut writer = Writer::old(out);
     writer.map(2);
-    writer.text("Algo");
-    writer.unsigned(LZW);
-    writer.text("Buf");
-    writer.octets(&compressed);
+    writer.key("Algo").unsigned(LZW);
+    writer.key("Buf").octets(&compressed);
 }
 
 /// Reads what stands behind the type octet of compressed content: the compressed octets.
 pub(super) fn read_compressed(body: &[u8]) -> Result<&[u8], MessageError> {
-    let (mut algorithm, mut compressed) = (LZW, &[][..]);
-    read_map(&mut Reader::new(body), |key, reader| {
-        match key {
-            b"Algo" => algorithm = reader.unsigned()?,
-            b"Buf" => compressed = reader.octets()?,
-            _ => return Ok(false),
-        }
-        Ok(true)
-    })?;
+    let mut reader = Reader::new(body);
+    read_map!(reader {
+        b"Algo" => algorithm: u64 = reader.unsigned()?,
+        b"Buf" => compressed = reader.octets()?,
+    });
     if algorithm != LZW {
         return Err(MessageError("unknown compression algorithm"));
     }

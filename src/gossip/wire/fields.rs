@@ -1,6 +1,6 @@
-//! What the bodies of messages have in common: maps that are read by name, and their values.
+//! Reads and bounds the fields that several messages have.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 
 use super::{MessageError, Source, Versions};
 use crate::msgpack::{ReadError, Reader, Writer};
@@ -10,21 +10,6 @@ pub const NAME_OCTETS_MAX: usize = 255;
 
 /// Octets that the layer above may say of a node at most.
 pub const META_OCTETS_MAX: usize = 512;
-
-/// Reads a map: `read` is given each key and either reads the value and says `true`, or leaves it
-/// and says `false`; then it is skipped, so that fields of later releases do no harm.
-pub(super) fn read_map<'a>(
-    reader: &mut Reader<'a>,
-    mut read: impl FnMut(&[u8], &mut Reader<'a>) -> Result<bool, MessageError>,
-) -> Result<(), MessageError> {
-    for _ in 0..reader.map()? {
-        let key = reader.octets()?;
-        if !read(key, reader)? {
-            reader.skip()?;
-        }
-    }
-    Ok(())
-}
 
 /// A node's name, or nothing.
 pub(super) fn name_or_empty<'a>(reader: &mut Reader<'a>) -> Result<&'a str, MessageError> {
@@ -43,23 +28,13 @@ pub(super) fn named(name: &str) -> Result<&str, MessageError> {
     Ok(name)
 }
 
-/// An address of 4 or 16 octets. Go writes IPv4 addresses either way, so that the mapped form is
-/// the same address.
-pub(super) fn address(octets: &[u8]) -> Result<IpAddr, MessageError> {
-    if let Ok(octets) = <[u8; 4]>::try_from(octets) {
-        return Ok(Ipv4Addr::from(octets).into());
-    }
-    let octets = <[u8; 16]>::try_from(octets)
-        .map_err(|_| MessageError("address must have 4 or 16 octets"))?;
-    Ok(Ipv6Addr::from(octets).to_canonical())
-}
-
-/// Writes the octets of an address: 4 or 16.
-pub(super) fn write_address(writer: &mut Writer<'_>, address: IpAddr) {
-    match address.to_canonical() {
-        IpAddr::V4(address) => writer.octets(&address.octets()),
-        IpAddr::V6(address) => writer.octets(&address.octets()),
-    }
+/// Joins a port and an address of 4 or 16 octets. Go writes IPv4 addresses either way, so the mapped
+/// form is the same address.
+pub(crate) fn address(octets: &[u8], port: u16) -> Result<SocketAddr, MessageError> {
+    let ip = <[u8; 4]>::try_from(octets).map(IpAddr::from);
+    let ip = ip.or_else(|_| <[u8; 16]>::try_from(octets).map(IpAddr::from));
+    let ip = ip.map_err(|_| MessageError("address must have 4 or 16 octets"))?;
+    Ok(SocketAddr::new(ip.to_canonical(), port))
 }
 
 /// What the layer above says of a node.
@@ -124,12 +99,9 @@ impl<'a> SourceFields<'a> {
         if self.address.is_empty() {
             return Ok(None);
         }
-        let address = address(self.address)?;
+        let address = address(self.address, self.port)?;
         let node = self.node;
-        Ok((self.port != 0).then(|| Source {
-            address: SocketAddr::new(address, self.port),
-            node,
-        }))
+        Ok((self.port != 0).then_some(Source { address, node }))
     }
 }
 
@@ -141,14 +113,13 @@ impl Source<'_> {
 
     /// Writes the fields, which follow each other in every map; an empty name is left out.
     pub(super) fn write(&self, writer: &mut Writer<'_>) {
-        writer.text("SourceAddr");
-        write_address(writer, self.address.ip());
+        writer
+            .key("SourceAddr")
+            .ip(self.address.ip().to_canonical());
         if !self.node.is_empty() {
-            writer.text("SourceNode");
-            writer.text(self.node);
+            writer.key("SourceNode").text(self.node);
         }
-        writer.text("SourcePort");
-        writer.unsigned(self.address.port());
+        writer.key("SourcePort").unsigned(self.address.port());
     }
 }
 

@@ -5,11 +5,9 @@
 
 use std::net::SocketAddr;
 
-use super::fields::{
-    SourceFields, address, meta, name_or_empty, named, read_map, versions, write_address,
-};
+use super::fields::{SourceFields, address, meta, name_or_empty, named, versions};
 use super::{MessageError, kind};
-use crate::msgpack::{Reader, Writer};
+use crate::msgpack::{Reader, Writer, read_map};
 
 /// Protocol versions of a node: of memberlist (least, greatest, spoken), then of serf.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -125,8 +123,7 @@ impl<'a> Message<'a> {
         let (kind, body) = octets
             .split_first()
             .ok_or(MessageError("message without a type"))?;
-        let mut reader = Reader::new(body);
-        let reader = &mut reader;
+        let reader = &mut Reader::new(body);
         Ok(match *kind {
             kind::PING => Self::Ping(Ping::decode(reader)?),
             kind::INDIRECT_PING => Self::IndirectPing(IndirectPing::decode(reader)?),
@@ -136,9 +133,10 @@ impl<'a> Message<'a> {
             kind::DEAD => Self::Dead(Accusation::decode(reader)?),
             kind::USER if body.is_empty() => return Err(MessageError("user message is empty")),
             kind::USER => Self::User(body),
-            kind::NACK => Self::Nack {
-                sequence: decode_nack(reader)?,
-            },
+            kind::NACK => {
+                read_map!(reader { b"SeqNo" => sequence = reader.unsigned()?, });
+                Self::Nack { sequence }
+            }
             _ => return Err(MessageError("message type is not supported on packets")),
         })
     }
@@ -146,19 +144,18 @@ impl<'a> Message<'a> {
     /// Appends type octet and body to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(self.kind());
+        let writer = &mut Writer::old(out);
         match self {
-            Self::Ping(ping) => ping.encode(out),
-            Self::IndirectPing(ping) => ping.encode(out),
-            Self::Ack(ack) => ack.encode(out),
+            Self::Ping(ping) => ping.encode(writer),
+            Self::IndirectPing(ping) => ping.encode(writer),
+            Self::Ack(ack) => ack.encode(writer),
             Self::Nack { sequence } => {
-                let mut writer = Writer::old(out);
                 writer.map(1);
-                writer.text("SeqNo");
-                writer.unsigned(*sequence);
+                writer.key("SeqNo").unsigned(*sequence);
             }
-            Self::Suspect(accusation) | Self::Dead(accusation) => accusation.encode(out),
-            Self::Alive(alive) => alive.encode(out),
-            Self::User(octets) => out.extend_from_slice(octets),
+            Self::Suspect(accusation) | Self::Dead(accusation) => accusation.encode(writer),
+            Self::Alive(alive) => alive.encode(writer),
+            Self::User(octets) => writer.raw(octets),
         }
     }
 
@@ -179,15 +176,12 @@ impl<'a> Message<'a> {
 impl<'a> Ping<'a> {
     /// Reads the body.
     pub(super) fn decode(reader: &mut Reader<'a>) -> Result<Self, MessageError> {
-        let (mut sequence, mut node, mut source) = (0, "", SourceFields::default());
-        read_map(reader, |key, reader| {
-            match key {
-                b"SeqNo" => sequence = reader.unsigned()?,
-                b"Node" => node = name_or_empty(reader)?,
-                _ => return source.read(key, reader),
-            }
-            Ok(true)
-        })?;
+        let mut source = SourceFields::default();
+        read_map!(reader {
+            b"SeqNo" => sequence = reader.unsigned()?,
+            b"Node" => node = name_or_empty(reader)?,
+            ..source
+        });
         Ok(Self {
             sequence,
             node,
@@ -196,117 +190,74 @@ impl<'a> Ping<'a> {
     }
 
     /// Writes the body.
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        let mut writer = Writer::old(out);
+    pub(super) fn encode(&self, writer: &mut Writer<'_>) {
         writer.map(2 + Source::pairs(self.source.as_ref()));
-        writer.text("Node");
-        writer.text(self.node);
-        writer.text("SeqNo");
-        writer.unsigned(self.sequence);
+        writer.key("Node").text(self.node);
+        writer.key("SeqNo").unsigned(self.sequence);
         if let Some(source) = &self.source {
-            source.write(&mut writer);
+            source.write(writer);
         }
     }
 }
 
 impl<'a> IndirectPing<'a> {
     fn decode(reader: &mut Reader<'a>) -> Result<Self, MessageError> {
-        let (mut sequence, mut node, mut nack) = (0, "", false);
-        let (mut target, mut port) = (&[][..], 0);
         let mut source = SourceFields::default();
-        read_map(reader, |key, reader| {
-            match key {
-                b"SeqNo" => sequence = reader.unsigned()?,
-                b"Target" => target = reader.octets()?,
-                b"Port" => port = reader.unsigned()?,
-                b"Node" => node = name_or_empty(reader)?,
-                b"Nack" => nack = reader.boolean()?,
-                _ => return source.read(key, reader),
-            }
-            Ok(true)
-        })?;
+        read_map!(reader {
+            b"SeqNo" => sequence = reader.unsigned()?,
+            b"Target" => target = reader.octets()?,
+            b"Port" => port = reader.unsigned()?,
+            b"Node" => node = name_or_empty(reader)?,
+            b"Nack" => nack = reader.boolean()?,
+            ..source
+        });
         Ok(Self {
             sequence,
-            target: SocketAddr::new(address(target)?, port),
+            target: address(target, port)?,
             node: named(node)?,
             nack,
             source: source.source()?,
         })
     }
 
-    fn encode(&self, out: &mut Vec<u8>) {
-        let mut writer = Writer::old(out);
+    fn encode(&self, writer: &mut Writer<'_>) {
         writer.map(5 + Source::pairs(self.source.as_ref()));
-        writer.text("Nack");
-        writer.boolean(self.nack);
-        writer.text("Node");
-        writer.text(self.node);
-        writer.text("Port");
-        writer.unsigned(self.target.port());
-        writer.text("SeqNo");
-        writer.unsigned(self.sequence);
+        writer.key("Nack").boolean(self.nack);
+        writer.key("Node").text(self.node);
+        writer.key("Port").unsigned(self.target.port());
+        writer.key("SeqNo").unsigned(self.sequence);
         if let Some(source) = &self.source {
-            source.write(&mut writer);
+            source.write(writer);
         }
-        writer.text("Target");
-        write_address(&mut writer, self.target.ip());
+        writer.key("Target").ip(self.target.ip().to_canonical());
     }
 }
 
 impl<'a> Ack<'a> {
     /// Reads the body.
     pub(super) fn decode(reader: &mut Reader<'a>) -> Result<Self, MessageError> {
-        let (mut sequence, mut payload) = (0, &[][..]);
-        read_map(reader, |key, reader| {
-            match key {
-                b"SeqNo" => sequence = reader.unsigned()?,
-                b"Payload" => payload = reader.octets()?,
-                _ => return Ok(false),
-            }
-            Ok(true)
-        })?;
+        read_map!(reader {
+            b"SeqNo" => sequence = reader.unsigned()?,
+            b"Payload" => payload = reader.octets()?,
+        });
         Ok(Self { sequence, payload })
     }
 
     /// Writes the body. No payload is nil, as Go writes it.
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
-        let mut writer = Writer::old(out);
+    pub(super) fn encode(&self, writer: &mut Writer<'_>) {
         writer.map(2);
-        writer.text("Payload");
-        if self.payload.is_empty() {
-            writer.nil();
-        } else {
-            writer.octets(self.payload);
-        }
-        writer.text("SeqNo");
-        writer.unsigned(self.sequence);
+        writer.key("Payload").octets_or_nil(self.payload);
+        writer.key("SeqNo").unsigned(self.sequence);
     }
-}
-
-fn decode_nack(reader: &mut Reader<'_>) -> Result<u32, MessageError> {
-    let mut sequence = 0;
-    read_map(reader, |key, reader| {
-        if key != b"SeqNo" {
-            return Ok(false);
-        }
-        sequence = reader.unsigned()?;
-        Ok(true)
-    })?;
-    Ok(sequence)
 }
 
 impl<'a> Accusation<'a> {
     fn decode(reader: &mut Reader<'a>) -> Result<Self, MessageError> {
-        let (mut incarnation, mut node, mut from) = (0, "", "");
-        read_map(reader, |key, reader| {
-            match key {
-                b"Incarnation" => incarnation = reader.unsigned()?,
-                b"Node" => node = name_or_empty(reader)?,
-                b"From" => from = name_or_empty(reader)?,
-                _ => return Ok(false),
-            }
-            Ok(true)
-        })?;
+        read_map!(reader {
+            b"Incarnation" => incarnation = reader.unsigned()?,
+            b"Node" => node = name_or_empty(reader)?,
+            b"From" => from = name_or_empty(reader)?,
+        });
         Ok(Self {
             incarnation,
             node: named(node)?,
@@ -314,34 +265,24 @@ impl<'a> Accusation<'a> {
         })
     }
 
-    fn encode(&self, out: &mut Vec<u8>) {
-        let mut writer = Writer::old(out);
+    fn encode(&self, writer: &mut Writer<'_>) {
         writer.map(3);
-        writer.text("From");
-        writer.text(self.from);
-        writer.text("Incarnation");
-        writer.unsigned(self.incarnation);
-        writer.text("Node");
-        writer.text(self.node);
+        writer.key("From").text(self.from);
+        writer.key("Incarnation").unsigned(self.incarnation);
+        writer.key("Node").text(self.node);
     }
 }
 
 impl<'a> Alive<'a> {
     fn decode(reader: &mut Reader<'a>) -> Result<Self, MessageError> {
-        let (mut incarnation, mut node, mut ip, mut port) = (0, "", &[][..], 0);
-        let (mut meta_octets, mut spoken) = (&[][..], None);
-        read_map(reader, |key, reader| {
-            match key {
-                b"Incarnation" => incarnation = reader.unsigned()?,
-                b"Node" => node = name_or_empty(reader)?,
-                b"Addr" => ip = reader.octets()?,
-                b"Port" => port = reader.unsigned()?,
-                b"Meta" => meta_octets = reader.octets()?,
-                b"Vsn" => spoken = versions(reader)?,
-                _ => return Ok(false),
-            }
-            Ok(true)
-        })?;
+        read_map!(reader {
+            b"Incarnation" => incarnation = reader.unsigned()?,
+            b"Node" => node = name_or_empty(reader)?,
+            b"Addr" => ip = reader.octets()?,
+            b"Port" => port = reader.unsigned()?,
+            b"Meta" => meta_octets = reader.octets()?,
+            b"Vsn" => spoken = versions(reader)?,
+        });
         let spoken = spoken.ok_or(MessageError("alive message without versions"))?;
         // A node that speaks nothing cannot be talked to.
         let Versions([least, greatest, ..]) = spoken;
@@ -351,26 +292,19 @@ impl<'a> Alive<'a> {
         Ok(Self {
             incarnation,
             node: named(node)?,
-            address: SocketAddr::new(address(ip)?, port),
+            address: address(ip, port)?,
             meta: meta(meta_octets)?,
             versions: spoken,
         })
     }
 
-    fn encode(&self, out: &mut Vec<u8>) {
-        let mut writer = Writer::old(out);
+    fn encode(&self, writer: &mut Writer<'_>) {
         writer.map(6);
-        writer.text("Addr");
-        write_address(&mut writer, self.address.ip());
-        writer.text("Incarnation");
-        writer.unsigned(self.incarnation);
-        writer.text("Meta");
-        writer.octets(self.meta);
-        writer.text("Node");
-        writer.text(self.node);
-        writer.text("Port");
-        writer.unsigned(self.address.port());
-        writer.text("Vsn");
-        writer.octets(&self.versions.0);
+        writer.key("Addr").ip(self.address.ip().to_canonical());
+        writer.key("Incarnation").unsigned(self.incarnation);
+        writer.key("Meta").octets(self.meta);
+        writer.key("Node").text(self.node);
+        writer.key("Port").unsigned(self.address.port());
+        writer.key("Vsn").octets(&self.versions.0);
     }
 }

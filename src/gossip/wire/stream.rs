@@ -2,9 +2,9 @@
 
 use std::net::SocketAddr;
 
-use super::fields::{address, meta, name_or_empty, named, read_map, versions, write_address};
+use super::fields::{address, meta, name_or_empty, named, versions};
 use super::{Ack, MessageError, Ping, Versions, kind};
-use crate::msgpack::{Reader, Writer};
+use crate::msgpack::{Reader, Writer, read_map};
 
 /// Octets of the user state or of a user message at most; more are refused before they are read.
 pub const USER_OCTETS_MAX: usize = 20 << 20;
@@ -91,8 +91,7 @@ impl<'a> StreamMessage<'a> {
         let (kind, body) = octets
             .split_first()
             .ok_or(MessageError("message without a type"))?;
-        let mut reader = Reader::new(body);
-        let reader = &mut reader;
+        let reader = &mut Reader::new(body);
         Ok(match *kind {
             kind::PUSH_PULL => Self::PushPull(PushPull::decode(reader)?),
             kind::USER => {
@@ -101,44 +100,44 @@ impl<'a> StreamMessage<'a> {
             }
             kind::PING => Self::Ping(Ping::decode(reader)?),
             kind::ACK => Self::Ack(Ack::decode(reader)?),
-            kind::ERROR => Self::Error(read_error(reader)?),
+            kind::ERROR => {
+                read_map!(reader { b"Error" => text = reader.text()?, });
+                Self::Error(text)
+            }
             _ => return Err(MessageError("message type is not supported on streams")),
         })
     }
 
     /// Appends the plain content to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
+        let writer = &mut Writer::old(out);
         match self {
-            Self::PushPull(state) => state.encode(out),
+            Self::PushPull(state) => state.encode(writer),
             Self::User(octets) => {
-                out.push(kind::USER);
-                let mut writer = Writer::old(out);
+                writer.raw(&[kind::USER]);
                 writer.map(1);
-                writer.text("UserMsgLen");
-                write_length(&mut writer, octets.len());
+                writer.key("UserMsgLen").unsigned(octets.len() as u64);
                 writer.raw(octets);
             }
             Self::Ping(ping) => {
-                out.push(kind::PING);
-                ping.encode(out);
+                writer.raw(&[kind::PING]);
+                ping.encode(writer);
             }
             Self::Ack(ack) => {
-                out.push(kind::ACK);
-                ack.encode(out);
+                writer.raw(&[kind::ACK]);
+                ack.encode(writer);
             }
             Self::Error(text) => {
-                out.push(kind::ERROR);
-                let mut writer = Writer::old(out);
+                writer.raw(&[kind::ERROR]);
                 writer.map(1);
-                writer.text("Error");
-                writer.text(text);
+                writer.key("Error").text(text);
             }
         }
     }
 }
 
 /// What stands before the nodes of a push/pull.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct PushPullHeader {
     pub(super) nodes: usize,
     pub(super) user_octets: usize,
@@ -148,23 +147,22 @@ pub(super) struct PushPullHeader {
 impl PushPullHeader {
     /// Reads it and refuses counts beyond the limits, before anything is read or made for them.
     pub(super) fn decode(reader: &mut Reader<'_>, limits: Limits) -> Result<Self, MessageError> {
-        let mut header = Self::default();
-        read_map(reader, |key, reader| {
-            match key {
-                b"Nodes" => header.nodes = reader.unsigned()?,
-                b"UserStateLen" => header.user_octets = reader.unsigned()?,
-                b"Join" => header.join = reader.boolean()?,
-                _ => return Ok(false),
-            }
-            Ok(true)
-        })?;
-        if header.nodes > limits.nodes {
+        read_map!(reader {
+            b"Nodes" => nodes: usize = reader.unsigned()?,
+            b"UserStateLen" => user_octets: usize = reader.unsigned()?,
+            b"Join" => join = reader.boolean()?,
+        });
+        if nodes > limits.nodes {
             return Err(MessageError("number of nodes exceeds the limit"));
         }
-        if header.user_octets > limits.user_octets {
+        if user_octets > limits.user_octets {
             return Err(MessageError("length of the user state exceeds the limit"));
         }
-        Ok(header)
+        Ok(Self {
+            nodes,
+            user_octets,
+            join,
+        })
     }
 }
 
@@ -174,7 +172,9 @@ impl<'a> PushPull<'a> {
         // Each node grows the list when it is there; the announced number reserves nothing.
         let mut nodes = Vec::new();
         for _ in 0..header.nodes {
-            nodes.extend(NodeState::decode(reader)?);
+            // Skips a node that is beyond a limit: peers let such nodes in, and one of them must not
+            // keep the pool from exchanging the rest.
+            nodes.extend(NodeState::decode(&mut Reader::new(reader.raw()?)).ok());
         }
         Ok(Self {
             join: header.join,
@@ -183,53 +183,38 @@ impl<'a> PushPull<'a> {
         })
     }
 
-    fn encode(&self, out: &mut Vec<u8>) {
-        out.push(kind::PUSH_PULL);
-        let mut writer = Writer::old(out);
+    fn encode(&self, writer: &mut Writer<'_>) {
+        writer.raw(&[kind::PUSH_PULL]);
         writer.map(3);
-        writer.text("Join");
-        writer.boolean(self.join);
-        writer.text("Nodes");
-        write_length(&mut writer, self.nodes.len());
-        writer.text("UserStateLen");
-        write_length(&mut writer, self.user_state.len());
+        writer.key("Join").boolean(self.join);
+        writer.key("Nodes").unsigned(self.nodes.len() as u64);
+        writer
+            .key("UserStateLen")
+            .unsigned(self.user_state.len() as u64);
         for node in &self.nodes {
-            node.encode(&mut writer);
+            node.encode(writer);
         }
         writer.raw(self.user_state);
     }
 }
 
 impl<'a> NodeState<'a> {
-    /// Reads a node. One that is beyond a limit is `None`, as if the other side did not know it:
-    /// peers let such nodes in, and one of them must not keep the pool from exchanging the rest.
-    fn decode(reader: &mut Reader<'a>) -> Result<Option<Self>, MessageError> {
-        let mut value = Reader::new(reader.raw()?);
-        Ok(Self::decode_value(&mut value).ok())
-    }
-
-    fn decode_value(reader: &mut Reader<'a>) -> Result<Self, MessageError> {
-        let (mut name, mut ip, mut port, mut meta_octets) = ("", &[][..], 0, &[][..]);
-        let (mut incarnation, mut state, mut spoken) = (0, 0, None);
-        read_map(reader, |key, reader| {
-            match key {
-                b"Name" => name = name_or_empty(reader)?,
-                b"Addr" => ip = reader.octets()?,
-                b"Port" => port = reader.unsigned()?,
-                b"Meta" => meta_octets = reader.octets()?,
-                b"Incarnation" => incarnation = reader.unsigned()?,
-                b"State" => state = reader.unsigned()?,
-                b"Vsn" => spoken = versions(reader)?,
-                _ => return Ok(false),
-            }
-            Ok(true)
-        })?;
+    fn decode(reader: &mut Reader<'a>) -> Result<Self, MessageError> {
+        read_map!(reader {
+            b"Name" => name = name_or_empty(reader)?,
+            b"Addr" => ip = reader.octets()?,
+            b"Port" => port = reader.unsigned()?,
+            b"Meta" => meta_octets = reader.octets()?,
+            b"Incarnation" => incarnation = reader.unsigned()?,
+            b"State" => state: u8 = reader.unsigned()?,
+            b"Vsn" => spoken = versions(reader)?,
+        });
         if state > STATE_MAX {
             return Err(MessageError("state of a node is unknown"));
         }
         Ok(Self {
             name: named(name)?,
-            address: SocketAddr::new(address(ip)?, port),
+            address: address(ip, port)?,
             meta: meta(meta_octets)?,
             incarnation,
             state,
@@ -239,20 +224,13 @@ impl<'a> NodeState<'a> {
 
     fn encode(&self, writer: &mut Writer<'_>) {
         writer.map(7);
-        writer.text("Addr");
-        write_address(writer, self.address.ip());
-        writer.text("Incarnation");
-        writer.unsigned(self.incarnation);
-        writer.text("Meta");
-        writer.octets(self.meta);
-        writer.text("Name");
-        writer.text(self.name);
-        writer.text("Port");
-        writer.unsigned(self.address.port());
-        writer.text("State");
-        writer.unsigned(self.state);
-        writer.text("Vsn");
-        writer.octets(&self.versions.0);
+        writer.key("Addr").ip(self.address.ip().to_canonical());
+        writer.key("Incarnation").unsigned(self.incarnation);
+        writer.key("Meta").octets(self.meta);
+        writer.key("Name").text(self.name);
+        writer.key("Port").unsigned(self.address.port());
+        writer.key("State").unsigned(self.state);
+        writer.key("Vsn").octets(&self.versions.0);
     }
 }
 
@@ -261,32 +239,9 @@ pub(super) fn read_user_header(
     reader: &mut Reader<'_>,
     limits: Limits,
 ) -> Result<usize, MessageError> {
-    let mut octets = 0;
-    read_map(reader, |key, reader| {
-        if key != b"UserMsgLen" {
-            return Ok(false);
-        }
-        octets = reader.unsigned()?;
-        Ok(true)
-    })?;
+    read_map!(reader { b"UserMsgLen" => octets: usize = reader.unsigned()?, });
     if octets > limits.user_octets {
         return Err(MessageError("length of the user message exceeds the limit"));
     }
     Ok(octets)
-}
-
-fn read_error<'a>(reader: &mut Reader<'a>) -> Result<&'a str, MessageError> {
-    let mut text = "";
-    read_map(reader, |key, reader| {
-        if key != b"Error" {
-            return Ok(false);
-        }
-        text = reader.text()?;
-        Ok(true)
-    })?;
-    Ok(text)
-}
-
-fn write_length(writer: &mut Writer<'_>, length: usize) {
-    writer.unsigned(u64::try_from(length).expect("lengths have at most 64 bits"));
 }

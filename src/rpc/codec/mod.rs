@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, ReadBuf};
 
 use super::shares::{Reservation, Share, Shares};
-use crate::msgpack::{ReadError, Reader, Scanner, Writer};
+use crate::msgpack::{ReadError, Reader, Scanner, Writer, read_map};
 
 /// Octets that are read at a time.
 const CHUNK: usize = 4_096;
@@ -204,14 +204,10 @@ impl RequestHeader {
     /// The value is no header.
     pub(super) fn read(octets: &[u8]) -> Result<Self, ReadError> {
         let mut reader = Reader::new(octets);
-        let (mut method, mut sequence) = (String::new(), 0);
-        for _ in 0..reader.map()? {
-            match reader.octets()? {
-                b"ServiceMethod" => method = String::from_utf8_lossy(reader.octets()?).into_owned(),
-                b"Seq" => sequence = reader.unsigned()?,
-                _ => reader.skip()?,
-            }
-        }
+        read_map!(reader {
+            b"Seq" => sequence = reader.unsigned()?,
+            b"ServiceMethod" => method = lossy_text(&mut reader)?,
+        });
         Ok(Self { method, sequence })
     }
 
@@ -219,10 +215,8 @@ impl RequestHeader {
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         let mut writer = Writer::old(out);
         writer.map(2);
-        writer.text("Seq");
-        writer.unsigned(self.sequence);
-        writer.text("ServiceMethod");
-        writer.text(&self.method);
+        writer.key("Seq").unsigned(self.sequence);
+        writer.key("ServiceMethod").text(&self.method);
     }
 }
 
@@ -233,31 +227,30 @@ impl ResponseHeader {
     /// The value is no header.
     pub(super) fn read(octets: &[u8]) -> Result<Self, ReadError> {
         let mut reader = Reader::new(octets);
-        let mut header = Self::default();
-        for _ in 0..reader.map()? {
-            match reader.octets()? {
-                b"Error" => header.error = String::from_utf8_lossy(reader.octets()?).into_owned(),
-                b"Seq" => header.sequence = reader.unsigned()?,
-                b"ServiceMethod" => {
-                    header.method = String::from_utf8_lossy(reader.octets()?).into_owned();
-                }
-                _ => reader.skip()?,
-            }
-        }
-        Ok(header)
+        read_map!(reader {
+            b"Error" => error = lossy_text(&mut reader)?,
+            b"Seq" => sequence = reader.unsigned()?,
+            b"ServiceMethod" => method = lossy_text(&mut reader)?,
+        });
+        Ok(Self {
+            error,
+            method,
+            sequence,
+        })
     }
 
     /// Appends its octets.
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         let mut writer = Writer::old(out);
         writer.map(3);
-        writer.text("Error");
-        writer.text(&self.error);
-        writer.text("Seq");
-        writer.unsigned(self.sequence);
-        writer.text("ServiceMethod");
-        writer.text(&self.method);
+        writer.key("Error").text(&self.error);
+        writer.key("Seq").unsigned(self.sequence);
+        writer.key("ServiceMethod").text(&self.method);
     }
+}
+
+fn lossy_text(reader: &mut Reader<'_>) -> Result<String, ReadError> {
+    Ok(String::from_utf8_lossy(reader.octets()?).into_owned())
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::path::Path;
 use serde_json::Value;
 
 use super::*;
-use crate::gossip::serf::message::read_map;
+use crate::gossip::serf::message::MessageError;
 use crate::gossip::serf::state::State;
 use crate::msgpack::Reader;
 
@@ -240,4 +240,18 @@ fn recorded_messages_do_no_harm() {
     );
     // Some of them ask for answers, to addresses that are no members'.
     assert_eq!(bench.take_packets(), []);
+}
+
+/// Reads a map; `take` reads the value of each key that it knows and says whether it did.
+fn read_map<'a>(
+    reader: &mut Reader<'a>,
+    mut take: impl FnMut(&'a [u8], &mut Reader<'a>) -> Result<bool, MessageError>,
+) -> Result<(), MessageError> {
+    for _ in 0..reader.map()? {
+        let key = reader.octets()?;
+        if !take(key, reader)? {
+            reader.skip()?;
+        }
+    }
+    Ok(())
 }
