@@ -4,8 +4,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::serf::Notice;
-use super::swim::Name;
+use super::node::Name;
+use super::notice::Notice;
 
 /// Time since the pool started; the layers know no other.
 pub type Time = Duration;

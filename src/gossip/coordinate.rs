@@ -11,7 +11,7 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::swim::Name;
+use super::node::Name;
 use crate::msgpack::{ReadError, Reader, Writer, read_map};
 pub use crate::types::Coordinate;
 

@@ -16,6 +16,8 @@ pub mod admission;
 pub mod coordinate;
 pub mod keyring;
 pub mod membership;
+mod node;
+mod notice;
 pub mod pool;
 pub mod serf;
 mod snapshot;

@@ -71,7 +71,7 @@ pub(super) fn an_answer_to_a_ping_costs_no_allocation() {
     let mut hear = |message, count| {
         for _ in 0..count {
             actions.clear();
-            let input = Input::Packet { from, message };
+            let input = Input::Swim(swim::Input::Packet { from, message });
             pool.handle(Duration::ZERO, input, &mut actions).unwrap();
         }
         actions.packets().count()

@@ -13,7 +13,7 @@ use std::net::SocketAddr;
 pub use lan::Lan;
 pub use wan::Wan;
 
-use super::swim::State;
+use super::node::State;
 
 /// Somebody who is, or wants to be, in the pool.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,53 +1,28 @@
-//! Streams that go out: looks, push/pulls and pings.
+//! Streams that go out: looks, push/pulls, and the requests of the protocol.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
-
-use tokio::net::TcpStream;
-use tokio::time::timeout;
 
 use super::config::is_allowed;
+use super::outgoing::{JoinFailure, ping, round};
 use super::presence::{absent, candidates, tags_of};
-use super::shared::{Command, Shared};
+use super::shared::{Command, RemoteState, Shared};
 use crate::gossip::actions::Request;
-use crate::gossip::swim::Name;
-use crate::gossip::transport::{Content, DialError, StreamError, dial};
-use crate::gossip::wire::{Ping, PushPull, StreamMessage};
+use crate::gossip::serf::Input;
+use crate::gossip::wire::{PushPull, StreamMessage};
 
 /// Letters of the other side's complaint that are passed on.
 const REMOTE_ERROR_LETTERS_MAX: usize = 256;
-
-/// What happens where the pool stops meanwhile.
-const STOPPED: &str = "the agent is stopping";
-
-/// Why an exchange gave nothing. The texts are for people to read.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum ExchangeError {
-    /// The other side was reached, and closed the stream without an answer: it serves as many as it
-    /// may just now. The same may succeed very soon.
-    #[error("{0}")]
-    Closed(String),
-    /// It was not reached, or one of both sides refuses.
-    #[error("{0}")]
-    Other(String),
-}
-
-impl From<String> for ExchangeError {
-    fn from(reason: String) -> Self {
-        Self::Other(reason)
-    }
-}
 
 /// Looks at the pool that `to` is in, without showing anything of this node, and asks the
 /// admission whether it may be joined.
 ///
 /// # Errors
 /// It was not reached, or may not be joined.
-pub(super) async fn look(shared: &Shared, to: SocketAddr) -> Result<(), ExchangeError> {
+pub(super) async fn look(shared: &Shared, to: SocketAddr) -> Result<(), JoinFailure> {
     let content = state(shared, false, false).await?;
-    let answer = round(shared, to, &content, shared.stream_deadline).await?;
-    let mut remote = push_pull_of(to, &answer)?;
+    let answer = round(shared, to, &content).await?;
+    let mut remote = push_pull_of(to, &answer).map_err(JoinFailure::Join)?;
     let absent = absent(shared, &remote.nodes).await;
     remote.set_dead(&absent);
     let tags = tags_of(&remote.nodes);
@@ -55,7 +30,7 @@ pub(super) async fn look(shared: &Shared, to: SocketAddr) -> Result<(), Exchange
     shared
         .admission
         .may_join(&candidates)
-        .map_err(|refusal| refusal.to_string().into())
+        .map_err(|refusal| JoinFailure::Join(refusal.0))
 }
 
 /// Exchanges state with `to` and takes in what it knows.
@@ -67,24 +42,23 @@ pub(super) async fn push_pull(
     to: SocketAddr,
     join: bool,
     ignore_old: bool,
-) -> Result<(), ExchangeError> {
+) -> Result<(), JoinFailure> {
     let content = state(shared, join, true).await?;
-    let answer = round(shared, to, &content, shared.stream_deadline).await?;
-    let remote = push_pull_of(to, &answer)?;
+    let answer = round(shared, to, &content).await?;
+    let remote = push_pull_of(to, &answer).map_err(JoinFailure::Join)?;
     let absent = if join {
         absent(shared, &remote.nodes).await
     } else {
         Vec::new()
     };
-    let command = |reply| Command::Merge {
+    let theirs = RemoteState {
         from: to,
         content: answer,
         absent,
         ignore_old,
-        reply,
     };
-    let merged = shared.ask(command).await;
-    Ok(merged.unwrap_or_else(|| Err(STOPPED.to_owned()))?)
+    let merged = shared.ask(|reply| Command::Merge(theirs, reply)).await;
+    merged.ok_or_else(stopped)?.map_err(JoinFailure::Join)
 }
 
 /// Does what the protocol asks for, unless as much is under way as may be.
@@ -107,13 +81,8 @@ pub(super) fn carry_out(shared: &Arc<Shared>, request: Request) {
                 deadline,
             } => {
                 let limit = deadline.saturating_sub(of_task.now());
-                let told = match ping(&of_task, to, &node, sequence, limit).await {
-                    Pinged::Answered => Some(Command::StreamAck { sequence }),
-                    Pinged::Refused => Some(Command::StreamRefused { sequence }),
-                    Pinged::Nothing => None,
-                };
-                if let Some(command) = told {
-                    of_task.tell(command).await;
+                if let Some(input) = ping(&of_task, to, &node, sequence, limit).await {
+                    of_task.feed(Input::Swim(input)).await;
                 }
             }
             Request::Exchange { to, join } => {
@@ -126,85 +95,13 @@ pub(super) fn carry_out(shared: &Arc<Shared>, request: Request) {
     });
 }
 
-/// What became of a ping over a stream.
-pub(super) enum Pinged {
-    /// The node has answered.
-    Answered,
-    /// Its host says that nobody listens there.
-    Refused,
-    /// No ack came in time.
-    Nothing,
-}
-
-/// Pings `node` over a stream, all within `limit`.
-pub(super) async fn ping(
-    shared: &Shared,
-    to: SocketAddr,
-    node: &Name,
-    sequence: u32,
-    limit: Duration,
-) -> Pinged {
-    let mut content = Vec::new();
-    let ping = Ping {
-        sequence,
-        node,
-        source: None,
-    };
-    StreamMessage::Ping(ping).encode(&mut content);
-    let answer = timeout(limit, async {
-        match dial(to, limit).await {
-            Ok(stream) => Ok(talk(shared, stream, to, &content).await),
-            Err(error) => Err(error),
-        }
-    });
-    match answer.await {
-        Ok(Err(DialError::Refused { .. })) => Pinged::Refused,
-        Ok(Ok(Ok(answer))) => match StreamMessage::decode(&answer) {
-            Ok(StreamMessage::Ack(ack)) if ack.sequence == sequence => Pinged::Answered,
-            _ => Pinged::Nothing,
-        },
-        _ => Pinged::Nothing,
-    }
-}
-
-/// Sends `content` to `to` and reads the answer, all within `limit`.
-async fn round(
-    shared: &Shared,
-    to: SocketAddr,
-    content: &[u8],
-    limit: Duration,
-) -> Result<Content, ExchangeError> {
-    let exchanged = timeout(limit, async {
-        let stream = dial(to, limit).await.map_err(|error| error.to_string())?;
-        talk(shared, stream, to, content).await
-    });
-    let answered = exchanged.await;
-    answered.unwrap_or_else(|_| Err(format!("stream with {to}: i/o timeout").into()))
-}
-
-/// Sends `content` over a stream to `to` and reads the answer.
-async fn talk(
-    shared: &Shared,
-    mut stream: TcpStream,
-    to: SocketAddr,
-    content: &[u8],
-) -> Result<Content, ExchangeError> {
-    let failed = |error: StreamError| {
-        let reason = format!("stream with {to}: {error}");
-        match error {
-            StreamError::Io(_) => ExchangeError::Closed(reason),
-            _ => ExchangeError::Other(reason),
-        }
-    };
-    let written = shared.streams.write(&mut stream, content).await;
-    written.map_err(|error| failed(error.into()))?;
-    shared.streams.read(&mut stream).await.map_err(failed)
-}
-
-async fn state(shared: &Shared, join: bool, offer: bool) -> Result<Vec<u8>, String> {
+async fn state(shared: &Shared, join: bool, offer: bool) -> Result<Vec<u8>, JoinFailure> {
     let command = |reply| Command::State { join, offer, reply };
-    let state = shared.ask(command).await;
-    state.ok_or_else(|| STOPPED.to_owned())
+    shared.ask(command).await.ok_or_else(stopped)
+}
+
+fn stopped() -> JoinFailure {
+    JoinFailure::Join("the agent is stopping".to_owned())
 }
 
 fn push_pull_of(to: SocketAddr, answer: &[u8]) -> Result<PushPull<'_>, String> {

@@ -8,7 +8,8 @@ use rand::RngExt;
 
 use super::Pool;
 use super::config::is_allowed;
-use super::exchange::{ExchangeError, look, push_pull};
+use super::exchange::{look, push_pull};
+use super::outgoing::JoinFailure;
 use super::shared::Shared;
 use crate::gossip::serf::SavedState;
 use crate::gossip::transport::resolve;
@@ -28,30 +29,6 @@ pub struct JoinOutcome {
     pub reached: usize,
     /// Why others were not.
     pub failed: Vec<(Target, JoinFailure)>,
-}
-
-/// Why one target was not joined; nothing was changed. The texts are for people to read.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum JoinFailure {
-    /// It has no address: the name is not known, or is none.
-    #[error("{0}")]
-    Lookup(String),
-    /// It was not reached, as in `dial tcp 127.0.0.1:1: connect: connection refused`, or one of
-    /// both sides refuses.
-    #[error("{0}")]
-    Join(String),
-    /// It closed the stream without an answer, as an agent does that serves as many as it may.
-    #[error("{0}")]
-    Closed(String),
-}
-
-impl From<ExchangeError> for JoinFailure {
-    fn from(error: ExchangeError) -> Self {
-        match error {
-            ExchangeError::Closed(reason) => Self::Closed(reason),
-            ExchangeError::Other(reason) => Self::Join(reason),
-        }
-    }
 }
 
 /// Nobody was reached in as many attempts as there may be. Nothing was changed.
@@ -92,16 +69,17 @@ pub(super) async fn join(shared: &Shared, targets: &[Target], ignore_old: bool) 
         for address in addresses {
             match join_one(shared, address, ignore_old).await {
                 Ok(()) => joined.reached += 1,
-                Err(error) => joined.failed.push((target.clone(), error.into())),
+                Err(error) => joined.failed.push((target.clone(), error)),
             }
         }
     }
     joined
 }
 
-async fn join_one(shared: &Shared, to: SocketAddr, ignore_old: bool) -> Result<(), ExchangeError> {
+async fn join_one(shared: &Shared, to: SocketAddr, ignore_old: bool) -> Result<(), JoinFailure> {
     if !is_allowed(&shared.allowed, to.ip()) {
-        return Err(format!("address {} is not in the allowed networks", to.ip()).into());
+        let reason = format!("address {} is not in the allowed networks", to.ip());
+        return Err(JoinFailure::Join(reason));
     }
     look(shared, to).await?;
     push_pull(shared, to, true, ignore_old).await

@@ -6,10 +6,9 @@ use std::sync::Arc;
 use arc_swap::ArcSwapOption;
 use tokio::sync::mpsc;
 
-use super::shared::{Command, Shared};
+use super::shared::{QueryAnswers, Shared};
 use crate::gossip::keyring::{Key, Keyring, KeyringError};
-use crate::gossip::serf::{KeyAnswer, KeyOperation, QueryId};
-use crate::gossip::swim::Name;
+use crate::gossip::serf::{Input, KeyAnswer, KeyOperation, QueryId};
 
 /// Answer where packets are not encrypted; peers send the same text.
 const NO_KEYRING: &str = "No keyring to modify (encryption not enabled)";
@@ -18,10 +17,10 @@ const NO_KEYRING: &str = "No keyring to modify (encryption not enabled)";
 const EMPTY_KEYRING: &str = "Keyring is empty (encryption not enabled)";
 
 /// Answer to one query too many.
-const BUSY: &str = "too many key operations at a time";
+pub(super) const BUSY: &str = "too many key operations at a time";
 
 /// Operations on this node's keyring that may wait.
-const WAITING_MAX: usize = 16;
+pub(super) const WAITING_MAX: usize = 16;
 
 /// Answers of all members to a key query.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,15 +29,6 @@ pub struct KeyReport {
     pub members: usize,
     /// Each answer, by name.
     pub answers: Vec<(String, KeyAnswer)>,
-}
-
-/// All answers to a query of this node.
-#[derive(Clone, Debug, Default)]
-pub(super) struct QueryAnswers {
-    /// Members that were asked.
-    pub(super) members: usize,
-    /// Who answered, and what.
-    pub(super) answers: Vec<(Name, Vec<u8>)>,
 }
 
 /// What the answers say. One that cannot be read counts as an answer that says so.
@@ -61,26 +51,6 @@ pub(super) fn report(asked: QueryAnswers) -> KeyReport {
 /// One operation for the keyring of this node, and whom to answer.
 pub(super) type Operation = (QueryId, KeyOperation);
 
-/// Hands operations to the task that owns the keyring.
-#[derive(Debug)]
-pub(super) struct Keys {
-    operations: mpsc::Sender<Operation>,
-}
-
-impl Keys {
-    /// The way to the task, and what [`work`] takes from it.
-    pub(super) fn new() -> (Self, mpsc::Receiver<Operation>) {
-        let (operations, waiting) = mpsc::channel(WAITING_MAX);
-        (Self { operations }, waiting)
-    }
-
-    /// Has `operation` done; an answer at once if it cannot be.
-    pub(super) fn begin(&self, query: QueryId, operation: KeyOperation) -> Result<(), KeyAnswer> {
-        let sent = self.operations.try_send((query, operation));
-        sent.map_err(|_| failed(BUSY))
-    }
-}
-
 /// Does operations one after the other: each works on what the one before left, and has its file
 /// written before it holds and is answered.
 pub(super) async fn work(
@@ -100,7 +70,7 @@ pub(super) async fn work(
         } else if operation != KeyOperation::List {
             tracing::info!(pool, "{}", told(&operation));
         }
-        shared.tell(Command::AnswerKeys { query, answer }).await;
+        shared.feed(Input::AnswerKeys { query, answer }).await;
     }
 }
 
@@ -167,7 +137,7 @@ fn listed(keyring: &Keyring) -> KeyAnswer {
     }
 }
 
-fn failed(message: impl Into<String>) -> KeyAnswer {
+pub(super) fn failed(message: impl Into<String>) -> KeyAnswer {
     KeyAnswer {
         message: message.into(),
         ..KeyAnswer::default()

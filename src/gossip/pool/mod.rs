@@ -19,6 +19,7 @@ mod gate;
 mod join;
 mod keys;
 mod limit;
+mod outgoing;
 mod presence;
 mod serve;
 mod shared;
@@ -26,17 +27,19 @@ mod shared;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use tokio::sync::{broadcast, oneshot, watch};
+use tokio::sync::oneshot::Sender;
+use tokio::sync::{broadcast, watch};
 
 pub use config::{Config, Scope};
-pub use join::{JoinFailure, JoinOutcome, RetryError, Target, reasons, retry_join};
+pub use join::{JoinOutcome, RetryError, Target, reasons, retry_join};
 pub use keys::KeyReport;
+pub use outgoing::JoinFailure;
 
 use super::admission::Admission;
 use super::coordinate::Coordinate;
-use super::serf::{self, KeyOperation, LamportTime, Query, Tags, UserEvent};
+use super::serf::{self, Input, KeyOperation, LamportTime, Outcome, Query, Tags, UserEvent};
 use super::snapshot::Store;
-use super::swim::{Verdict, WitnessInput};
+use super::swim::{self, Verdict, WitnessInput};
 use crate::metrics::Metrics;
 use crate::task::Tasks;
 use crate::types::Member;
@@ -82,18 +85,10 @@ pub enum PoolError {
 }
 
 /// A running pool. Clones share it.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Pool({:?}, {})", shared.scope, shared.address)]
 pub struct Pool {
     shared: Arc<Shared>,
-}
-
-impl std::fmt::Debug for Pool {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let mut pool = formatter.debug_struct("Pool");
-        pool.field("scope", &self.shared.scope);
-        pool.field("address", &self.shared.address);
-        pool.finish_non_exhaustive()
-    }
 }
 
 impl Pool {
@@ -118,7 +113,7 @@ impl Pool {
             }
         };
         let driver = Driver::start(config, admission, store, metrics, tasks)?;
-        let shared = driver.shared();
+        let shared = Arc::clone(&driver.shared);
         shared.tasks.spawn(driver.run());
         Ok(Self { shared })
     }
@@ -169,8 +164,8 @@ impl Pool {
     /// Nobody has that name.
     pub async fn force_leave(&self, node: &str, prune: bool) -> Result<(), PoolError> {
         let node = node.to_owned();
-        let command = |reply| Command::ForceLeave { node, prune, reply };
-        Ok(self.ask(command).await??)
+        let forced = self.apply(Input::ForceLeave { node, prune });
+        forced.await.map(drop)
     }
 
     /// Tells all members something.
@@ -183,14 +178,15 @@ impl Pool {
         payload: &[u8],
         coalesce: bool,
     ) -> Result<LamportTime, PoolError> {
-        let (name, payload) = (name.to_owned(), payload.to_owned());
-        let command = |reply| Command::Fire {
-            name,
-            payload,
+        let input = Input::Fire {
+            name: name.to_owned(),
+            payload: payload.to_owned(),
             coalesce,
-            reply,
         };
-        Ok(self.ask(command).await??)
+        Ok(match self.apply(input).await? {
+            Outcome::Fired(time) => time,
+            Outcome::Done | Outcome::Asked(_) => 0,
+        })
     }
 
     /// Has all members, this one too, do something with their keys, and waits for their answers.
@@ -203,7 +199,7 @@ impl Pool {
         relay_factor: u8,
     ) -> Result<KeyReport, PoolError> {
         let query = Query::keys(&operation, relay_factor);
-        let asked = self.ask(|reply| Command::Query { query, reply }).await?;
+        let asked = self.ask(|reply| Command::Query(query, reply)).await?;
         Ok(keys::report(asked?))
     }
 
@@ -212,8 +208,7 @@ impl Pool {
     /// # Errors
     /// They are too long.
     pub async fn set_tags(&self, tags: Tags) -> Result<(), PoolError> {
-        let set = self.ask(|reply| Command::SetTags { tags, reply }).await?;
-        Ok(set?)
+        self.apply(Input::SetTags(tags)).await.map(drop)
     }
 
     /// This node's coordinate.
@@ -233,7 +228,7 @@ impl Pool {
 
     /// Whether nobody has been heard for so long that this agent is cut off, if anybody is there.
     pub fn is_silent(&self) -> bool {
-        self.shared.protocol().is_silent(self.shared.now())
+        self.shared.protocol().swim().is_silent(self.shared.now())
     }
 
     /// Subscribes to this server's verdicts on who is reachable. A slow receiver misses the oldest.
@@ -243,12 +238,13 @@ impl Pool {
 
     /// Gives this server work as a witness. Does nothing once the agent stops.
     pub async fn witness(&self, input: WitnessInput) {
-        self.shared.tell(Command::Witness(input)).await;
+        let input = swim::Input::Witness(input);
+        self.shared.feed(Input::Swim(input)).await;
     }
 
     /// Whether an agent at `ip` was refused the name of another one, which answers.
     pub fn refuses(&self, name: &str, ip: std::net::IpAddr) -> bool {
-        self.shared.protocol().refuses(name, ip)
+        self.shared.protocol().swim().refuses(name, ip)
     }
 
     /// Whether packets are encrypted.
@@ -267,10 +263,11 @@ impl Pool {
         figures
     }
 
-    async fn ask<T>(
-        &self,
-        command: impl FnOnce(oneshot::Sender<T>) -> Command,
-    ) -> Result<T, PoolError> {
+    async fn apply(&self, input: Input<'static>) -> Result<Outcome, PoolError> {
+        Ok(self.ask(|reply| Command::Apply(input, reply)).await??)
+    }
+
+    async fn ask<T>(&self, command: impl FnOnce(Sender<T>) -> Command) -> Result<T, PoolError> {
         self.shared.ask(command).await.ok_or(PoolError::Stopped)
     }
 }

@@ -9,11 +9,11 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::config::is_allowed;
-use super::exchange::{Pinged, ping};
+use super::outgoing::ping;
 use super::shared::Shared;
 use crate::gossip::admission::Candidate;
 use crate::gossip::serf::{Tags, meta};
-use crate::gossip::swim::State;
+use crate::gossip::swim::{Input, State};
 use crate::gossip::wire::NodeState;
 
 /// Members that are asked for one exchange; others are believed to be there.
@@ -66,18 +66,11 @@ async fn is_absent(shared: &Shared, name: String, address: SocketAddr) -> Option
         return None;
     }
     let _place = shared.outgoing.try_acquire().ok()?;
-    let answer = ping(shared, address, &name.as_str().into(), 0, SILENCE).await;
-    (!matches!(answer, Pinged::Answered)).then_some(name)
+    let answer = ping(shared, address, &name, 0, SILENCE).await;
+    (!matches!(answer, Some(Input::StreamAck { .. }))).then_some(name)
 }
 
 fn candidate<'a>(node: &NodeState<'a>, tags: &'a Tags, port: u16) -> Option<Candidate<'a>> {
-    let state = match node.state {
-        0 => State::Alive,
-        1 => State::Suspect,
-        2 => State::Dead,
-        3 => State::Left,
-        _ => return None,
-    };
     let mut address = node.address;
     if address.port() == 0 {
         address.set_port(port);
@@ -86,6 +79,6 @@ fn candidate<'a>(node: &NodeState<'a>, tags: &'a Tags, port: u16) -> Option<Cand
         name: node.name,
         address,
         tags,
-        state,
+        state: State::from_repr(node.state)?,
     })
 }

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::config::is_allowed;
 use super::counts::StreamEnd;
 use super::presence::absent;
-use super::shared::{Command, Shared};
+use super::shared::{Command, RemoteState, Shared};
 use crate::clients::Clients;
 use crate::gossip::transport::{StreamError, canonical};
 use crate::gossip::wire::{Ack, StreamMessage};
@@ -68,30 +68,28 @@ async fn serve(shared: &Shared, mut stream: TcpStream, from: SocketAddr) -> Stre
             } else {
                 Vec::new()
             };
-            let command = |reply| Command::Answer {
+            let theirs = RemoteState {
                 from,
                 content,
                 absent,
-                reply,
+                ignore_old: false,
             };
-            match shared.ask(command).await {
+            match shared.ask(|reply| Command::Answer(theirs, reply)).await {
                 Some(answer) => answer,
                 None => return StreamEnd::Failed,
             }
         }
         Ok(StreamMessage::Ping(ping)) if ping.node.is_empty() || *ping.node == *shared.name => {
-            let mut answer = Vec::new();
             let ack = Ack {
                 sequence: ping.sequence,
                 payload: &[],
             };
-            StreamMessage::Ack(ack).encode(&mut answer);
-            answer
+            StreamMessage::Ack(ack).to_octets()
         }
         // Who is meant is not here: nobody answers, as over packets.
         Ok(StreamMessage::Ping(_)) => return StreamEnd::Served,
         Ok(StreamMessage::User(_)) => {
-            shared.tell(Command::User { from, content }).await;
+            let _ = shared.commands.send(Command::User(from, content)).await;
             return StreamEnd::Served;
         }
         // Answers belong to streams that this node opened.

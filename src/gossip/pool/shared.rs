@@ -5,28 +5,30 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use tokio::sync::{Semaphore, broadcast, mpsc, oneshot, watch};
+use tokio::sync::oneshot::{self, Sender};
+use tokio::sync::{Semaphore, broadcast, mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::config::Scope;
 use super::counts::Counts;
-use super::keys::QueryAnswers;
 use crate::clock;
 use crate::gossip::actions::Time;
 use crate::gossip::admission::Admission;
 use crate::gossip::keyring::Keyring;
-use crate::gossip::serf::{
-    KeyAnswer, LamportTime, Query, QueryId, Serf, SerfError, Tags, UserEvent,
-};
-use crate::gossip::swim::{Name, Verdict, WitnessInput};
+use crate::gossip::serf::{Input, Outcome, Query, Serf, SerfError, UserEvent};
+use crate::gossip::swim::{Name, Verdict};
 use crate::gossip::transport::{Content, Streams};
+use crate::gossip::wire::{PushPull, StreamMessage};
 use crate::task::Tasks;
 use crate::types::{Member, Network};
 
-/// What the driver is asked to do. Where there is a `reply`, dropping it unanswered means that the
-/// pool has stopped.
+/// A command for the driver. A `Sender` that is dropped unanswered means that the pool has stopped.
 pub(super) enum Command {
+    /// Feed an input to the protocol.
+    Feed(Input<'static>),
+    /// Feed an input to the protocol, and reply with its outcome.
+    Apply(Input<'static>, Sender<Result<Outcome, SerfError>>),
     /// Encode this node's side of a push/pull.
     State {
         /// Whether it is for a join.
@@ -34,94 +36,58 @@ pub(super) enum Command {
         /// Whether it shows anything of this node.
         offer: bool,
         /// The content of a stream.
-        reply: oneshot::Sender<Vec<u8>>,
+        reply: Sender<Vec<u8>>,
     },
-    /// Take in the answer to a push/pull that this node began.
-    Merge {
-        /// Who answered.
-        from: SocketAddr,
-        /// The content of the stream.
-        content: Content,
-        /// Nodes in it that are not there, though it says so.
-        absent: Vec<String>,
-        /// Whether events from before are of no interest.
-        ignore_old: bool,
-        /// Why it was not taken in, if so.
-        reply: oneshot::Sender<Result<(), String>>,
-    },
-    /// Answer a push/pull that another began, then take it in.
-    Answer {
-        /// Who began.
-        from: SocketAddr,
-        /// The content of the stream.
-        content: Content,
-        /// Nodes in it that are not there, though it says so.
-        absent: Vec<String>,
-        /// The content of the answer.
-        reply: oneshot::Sender<Vec<u8>>,
-    },
-    /// Take in a message of the layer above that came over a stream.
-    User {
-        /// Who sent it.
-        from: SocketAddr,
-        /// The content of the stream.
-        content: Content,
-    },
-    /// A ping over a stream was answered.
-    StreamAck {
-        /// Of the ping.
-        sequence: u32,
-    },
-    /// A ping over a stream was refused by the host.
-    StreamRefused {
-        /// Of the ping.
-        sequence: u32,
-    },
-    /// As [`super::Pool::witness`].
-    Witness(WitnessInput),
-    /// As [`super::Pool::set_tags`].
-    SetTags {
-        /// The new ones.
-        tags: Tags,
-        /// Why not, if so.
-        reply: oneshot::Sender<Result<(), SerfError>>,
-    },
-    /// As [`super::Pool::fire`].
-    Fire {
-        /// What it is called.
-        name: String,
-        /// What it carries.
-        payload: Vec<u8>,
-        /// Whether only the newest of several counts.
-        coalesce: bool,
-        /// When it was, or why not.
-        reply: oneshot::Sender<Result<LamportTime, SerfError>>,
-    },
-    /// As [`super::Pool::force_leave`].
-    ForceLeave {
-        /// Who.
-        node: String,
-        /// Whether it is forgotten at once.
-        prune: bool,
-        /// Why not, if so.
-        reply: oneshot::Sender<Result<(), SerfError>>,
-    },
+    /// Take in the answer to a push/pull that this node began, or reply with the reason against it.
+    Merge(RemoteState, Sender<Result<(), String>>),
+    /// Reply with the answer to a push/pull that a peer began, then take it in.
+    Answer(RemoteState, Sender<Vec<u8>>),
+    /// Take in a message of the layer above that came over a stream from this address.
+    User(SocketAddr, Content),
     /// As [`super::Pool::leave`].
-    Leave(oneshot::Sender<()>),
-    /// Ask all members something.
-    Query {
-        /// What.
-        query: Query,
-        /// All answers once there are no more, or why not.
-        reply: oneshot::Sender<Result<QueryAnswers, SerfError>>,
-    },
-    /// Answer a key query of a member.
-    AnswerKeys {
-        /// Whom.
-        query: QueryId,
-        /// The answer.
-        answer: KeyAnswer,
-    },
+    Leave(Sender<()>),
+    /// Ask all members something, and reply once no more answers can come.
+    Query(Query, Sender<Result<QueryAnswers, SerfError>>),
+}
+
+/// A peer's side of a push/pull, still encoded.
+pub(super) struct RemoteState {
+    pub(super) from: SocketAddr,
+    pub(super) content: Content,
+    /// Nodes that it lists as alive, but that do not answer.
+    pub(super) absent: Vec<String>,
+    /// Whether events from before are of no interest.
+    pub(super) ignore_old: bool,
+}
+
+impl RemoteState {
+    /// Decodes the push/pull, with the absent nodes marked as dead.
+    pub(super) fn decode(&self) -> Result<PushPull<'_>, String> {
+        let message = StreamMessage::decode(&self.content).map_err(|error| error.to_string())?;
+        let StreamMessage::PushPull(mut remote) = message else {
+            return Err(format!("{} answered with another message", self.from));
+        };
+        remote.set_dead(&self.absent);
+        Ok(remote)
+    }
+
+    /// Makes the input that takes in `remote`, which [`RemoteState::decode`] gave.
+    pub(super) fn input<'a>(&self, remote: PushPull<'a>) -> Input<'a> {
+        Input::Exchanged {
+            from: self.from,
+            remote,
+            ignore_old: self.ignore_old,
+        }
+    }
+}
+
+/// All answers to a query of this node.
+#[derive(Clone, Debug, Default)]
+pub(super) struct QueryAnswers {
+    /// Members that were asked.
+    pub(super) members: usize,
+    /// Who answered, and what.
+    pub(super) answers: Vec<(Name, Vec<u8>)>,
 }
 
 /// What the tasks of a pool share.
@@ -166,20 +132,16 @@ impl Shared {
         self.serf.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Hands the driver a command; whether it took it. Waits while its queue is full.
-    pub(super) async fn tell(&self, command: Command) -> bool {
-        self.commands.send(command).await.is_ok()
+    /// Has the driver feed an input to the protocol, unless the pool has stopped. Waits while the
+    /// driver's queue is full.
+    pub(super) async fn feed(&self, input: Input<'static>) {
+        let _ = self.commands.send(Command::Feed(input)).await;
     }
 
     /// Hands the driver a command and waits for its reply; `None` if the pool stops first.
-    pub(super) async fn ask<T>(
-        &self,
-        command: impl FnOnce(oneshot::Sender<T>) -> Command,
-    ) -> Option<T> {
+    pub(super) async fn ask<T>(&self, command: impl FnOnce(Sender<T>) -> Command) -> Option<T> {
         let (reply, answer) = oneshot::channel();
-        if !self.tell(command(reply)).await {
-            return None;
-        }
+        self.commands.send(command(reply)).await.ok()?;
         answer.await.ok()
     }
 

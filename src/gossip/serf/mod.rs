@@ -28,15 +28,13 @@ mod tests;
 
 use std::sync::Arc;
 
+pub use super::node::Tags;
+pub use super::notice::{Change, KeyOperation, LamportTime, Memory, Notice, QueryId, UserEvent};
 pub use config::Config;
 pub use internal::KeyAnswerError;
-pub use meta::{META_OCTETS_MAX, decode as decode_tags};
-pub use model::{
-    Change, Input, KeyAnswer, KeyOperation, LamportTime, Memory, Notice, Outcome, Own, Query,
-    QueryId, SavedState, SerfError, Tags, UserEvent,
-};
+pub use model::{Input, KeyAnswer, Outcome, Own, Query, SavedState, SerfError};
 
-use self::layer::{Layer, Leave};
+use self::layer::Layer;
 use self::members::Record;
 use super::actions::{Actions, Time};
 use super::admission::Admission;
@@ -46,15 +44,11 @@ use super::wire::{PushPull, Versions};
 use crate::types::{Member, MemberStatus};
 
 /// The protocol of one pool.
+#[derive(derive_more::Debug)]
+#[debug("Serf")]
 pub struct Serf {
     swim: Swim,
     layer: Layer,
-}
-
-impl std::fmt::Debug for Serf {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("Serf").finish_non_exhaustive()
-    }
 }
 
 impl Serf {
@@ -100,8 +94,7 @@ impl Serf {
             self.swim.forget(&name);
         }
         while let Some(name) = self.layer.challenged.pop() {
-            let input = swim::Input::Challenge { node: &name };
-            let asked = self.swim.handle(now, input, &mut self.layer, actions);
+            let asked = self.below(now, swim::Input::Challenge { node: &name }, actions);
             debug_assert!(asked.is_ok(), "only exchanges are refused");
         }
         self.layer.settle(actions);
@@ -115,15 +108,7 @@ impl Serf {
         actions: &mut Actions,
     ) -> Result<Outcome, SerfError> {
         match input {
-            Input::Packet { from, message } => {
-                self.below(now, swim::Input::Packet { from, message }, actions)?;
-            }
-            Input::StreamRefused { sequence } => {
-                self.below(now, swim::Input::StreamRefused { sequence }, actions)?;
-            }
-            Input::StreamAck { sequence } => {
-                self.below(now, swim::Input::StreamAck { sequence }, actions)?;
-            }
+            Input::Swim(input) => self.below(now, input, actions)?,
             Input::Exchanged {
                 from,
                 remote,
@@ -133,14 +118,13 @@ impl Serf {
                 self.below(now, swim::Input::Tick, actions)?;
                 self.layer.tick(now, actions);
             }
-            Input::Witness(input) => self.below(now, swim::Input::Witness(input), actions)?,
             Input::SetTags(tags) => self.set_tags(now, &tags, actions)?,
             Input::Fire {
                 name,
                 payload,
                 coalesce,
             } => {
-                let time = self.layer.fire(name, payload, coalesce, actions)?;
+                let time = self.layer.fire(&name, &payload, coalesce, actions)?;
                 return Ok(Outcome::Fired(time));
             }
             Input::Query(query) => {
@@ -153,7 +137,7 @@ impl Serf {
             Input::Leave if self.swim.is_displaced() => self.layer.leave_silently(actions)?,
             Input::Leave => self.layer.begin_leave(now, actions)?,
             Input::ForceLeave { node, prune } => {
-                self.layer.force_leave(now, node, prune, actions)?;
+                self.layer.force_leave(now, &node, prune, actions)?;
             }
         }
         Ok(Outcome::Done)
@@ -204,9 +188,7 @@ impl Serf {
     fn advance_leave(&mut self, now: Time, actions: &mut Actions) {
         if self.layer.is_intent_told(now) {
             self.layer.begin_departure(now);
-            let gone = self
-                .swim
-                .handle(now, swim::Input::Leave, &mut self.layer, actions);
+            let gone = self.below(now, swim::Input::Leave, actions);
             gone.expect("only exchanges are refused");
         }
         self.layer.advance_departure(now, actions);
@@ -217,14 +199,9 @@ impl Serf {
         self.layer.former.contains(name)
     }
 
-    /// Whether a node at `ip` was refused the name of another one, which answers.
-    pub fn refuses(&self, name: &str, ip: std::net::IpAddr) -> bool {
-        self.swim.refuses(name, ip)
-    }
-
-    /// Whether nobody has been heard for so long that this node is cut off, if anybody is there.
-    pub fn is_silent(&self, now: Time) -> bool {
-        self.swim.is_silent(now)
+    /// The membership protocol below.
+    pub fn swim(&self) -> &Swim {
+        &self.swim
     }
 
     /// When [`Input::Tick`] is due next.
@@ -257,11 +234,6 @@ impl Serf {
         self.layer.members.version()
     }
 
-    /// Whether the leave has come to its end: [`Notice::LeftPool`] was given.
-    pub fn has_left(&self) -> bool {
-        matches!(self.layer.leave, Leave::Done)
-    }
-
     /// This node's coordinate.
     pub fn coordinate(&self) -> Coordinate {
         self.layer.locator.own()
@@ -276,11 +248,6 @@ impl Serf {
         self.layer.locator.of(name)
     }
 
-    /// What went wrong below since the start.
-    pub fn troubles(&self) -> swim::Troubles {
-        self.swim.troubles()
-    }
-
     /// Figures for people: `members`, `failed`, `left`, `health_score`, `member_time`,
     /// `event_time`, `query_time`, `intent_queue`, `event_queue`, `query_queue`,
     /// `coordinate_resets`; `encrypted` is added by the driver.
@@ -293,7 +260,7 @@ impl Serf {
             ("members", count(layer.members.len())),
             ("failed", count(layer.members.count(MemberStatus::Failed))),
             ("left", count(layer.members.count(MemberStatus::Left))),
-            ("health_score", self.health_score().into()),
+            ("health_score", self.swim.health_score().into()),
             ("member_time", member_time),
             ("event_time", event_time),
             ("query_time", query_time),
@@ -322,11 +289,6 @@ impl Serf {
             ("event", layer.event_queue.len()),
             ("query", layer.query_queue.len()),
         ]
-    }
-
-    /// How far this node doubts itself; 0 is well.
-    pub fn health_score(&self) -> u32 {
-        self.swim.health_score()
     }
 
     /// How often the coordinate of this node began anew.

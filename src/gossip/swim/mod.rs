@@ -34,12 +34,14 @@ use std::time::Duration;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
+pub use super::node::{Name, State};
+pub use super::notice::Verdict;
 pub use broadcast::Broadcasts;
 pub use config::Config;
 pub use delegate::{Delegate, Event};
 pub use room::Room;
 pub use suspicion::Bounds;
-pub use witness::{Verdict, WitnessInput};
+pub use witness::WitnessInput;
 
 use super::actions::{Actions, Time};
 use super::admission::Refusal;
@@ -50,24 +52,8 @@ use members::{Members, Slot};
 use probe::Probes;
 use witness::WitnessState;
 
-/// A node's name in the pool, 1 to 255 octets.
-pub type Name = Arc<str>;
-
 /// Octets of a node's meta at most.
 pub const META_OCTETS_MAX: usize = 512;
-
-/// State of a node as this one sees it; the numbers are those of the wire.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum State {
-    /// Answers, or nobody says otherwise.
-    Alive = 0,
-    /// Somebody had no answer from it.
-    Suspect = 1,
-    /// Nobody had an answer from it for long enough.
-    Dead = 2,
-    /// Has said itself that it goes.
-    Left = 3,
-}
 
 /// What is known of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]

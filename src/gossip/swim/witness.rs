@@ -24,7 +24,7 @@ use super::delegate::Turn;
 use super::gossip::{Receiver, greatest_version};
 use super::members::{OWN, Slot};
 use super::probe::STREAM_PING_SINCE;
-use super::{Event, Name, State, Swim};
+use super::{Event, Name, State, Swim, Verdict};
 use crate::gossip::actions::{Request, Time};
 use crate::gossip::wire::{IndirectPing, Message, Ping};
 
@@ -64,15 +64,6 @@ pub enum WitnessInput {
     Disconnected(Name),
     /// These nodes are awaited from now on, each until it answers.
     Await(Vec<Name>),
-}
-
-/// A witness's finding on whether a node is reachable.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Verdict {
-    /// The node's name.
-    pub node: Name,
-    /// True for an awaited node that has answered, false for a node that an inquiry did not reach.
-    pub reachable: bool,
 }
 
 /// A node that is pinged, and the sequence of all direct pings to it.

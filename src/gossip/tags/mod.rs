@@ -11,7 +11,7 @@ mod server;
 
 use crate::types::{Datacenter, Member, NodeId, NodeName};
 
-use super::serf::Tags;
+use super::node::Tags;
 
 pub use server::{Build, Server};
 

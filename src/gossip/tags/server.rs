@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use crate::types::{Datacenter, Member, MemberStatus, NodeId};
 
 use super::{IMPLEMENTATION, Role, text};
-use crate::gossip::serf::Tags;
+use crate::gossip::node::Tags;
 
 /// A member that can be used as a server, of a LAN or WAN pool.
 #[derive(Clone, Debug, PartialEq, Eq)]

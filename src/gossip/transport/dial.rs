@@ -5,6 +5,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use itertools::Itertools;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
@@ -14,52 +15,23 @@ const ADDRESSES_MAX: usize = 64;
 /// Octets of a target that can be a name with a port.
 const TARGET_OCTETS_MAX: usize = 512;
 
-/// Why nobody was reached.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum DialError {
-    /// The host has answered: nobody listens there.
-    #[error("dial tcp {address}: connect: connection refused")]
-    Refused {
-        /// Who was tried.
-        address: SocketAddr,
-    },
-    /// Nobody has answered in time.
-    #[error("dial tcp {address}: i/o timeout")]
-    TimedOut {
-        /// Who was tried.
-        address: SocketAddr,
-    },
-    /// Something on the way says that there is no way.
-    #[error("dial tcp {address}: connect: {reason}")]
-    Unreachable {
-        /// Who was tried.
-        address: SocketAddr,
-        /// What the system says.
-        reason: String,
-    },
-}
-
 /// Connects to `address` within `limit`.
 ///
 /// # Errors
 /// Why not, as Go prints it.
-pub(crate) async fn dial(address: SocketAddr, limit: Duration) -> Result<TcpStream, DialError> {
-    match timeout(limit, TcpStream::connect(address)).await {
-        Ok(Ok(stream)) => {
-            // One short message each way: nothing is gained by waiting for more.
-            let _ = stream.set_nodelay(true);
-            Ok(stream)
-        }
-        Err(_) => Err(DialError::TimedOut { address }),
-        Ok(Err(error)) => Err(match error.kind() {
-            io::ErrorKind::TimedOut => DialError::TimedOut { address },
-            io::ErrorKind::ConnectionRefused => DialError::Refused { address },
-            _ => DialError::Unreachable {
-                address,
-                reason: reason(&error),
-            },
-        }),
-    }
+pub(crate) async fn dial(address: SocketAddr, limit: Duration) -> io::Result<TcpStream> {
+    let connected = timeout(limit, TcpStream::connect(address)).await;
+    let connected = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+    let stream = connected.map_err(|error| {
+        let cause = match error.kind() {
+            io::ErrorKind::TimedOut => "i/o timeout".to_owned(),
+            _ => format!("connect: {}", reason(&error)),
+        };
+        io::Error::new(error.kind(), format!("dial tcp {address}: {cause}"))
+    })?;
+    // One short message each way: nothing is gained by waiting for more.
+    let _ = stream.set_nodelay(true);
+    Ok(stream)
 }
 
 /// The addresses that `target` stands for: an address or a name, with a port or without one, for
@@ -81,12 +53,7 @@ pub(crate) async fn resolve(
         Ok(Err(error)) => return Err(format!("lookup {host}: {}", lookup_reason(&error))),
         Err(_) => return Err(format!("lookup {host}: i/o timeout")),
     };
-    let mut addresses = Vec::new();
-    for address in looked_up {
-        if !addresses.contains(&address) && addresses.len() < ADDRESSES_MAX {
-            addresses.push(address);
-        }
-    }
+    let addresses: Vec<_> = looked_up.unique().take(ADDRESSES_MAX).collect();
     if addresses.is_empty() {
         return Err(format!("lookup {host}: no such host"));
     }

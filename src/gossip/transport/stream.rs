@@ -5,7 +5,6 @@
 //! stream, and here for all streams of a pool together.
 
 use std::io;
-use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -98,26 +97,19 @@ impl Streams {
 
     /// Tells the other side that its message could not be read.
     pub(crate) async fn refuse(&self, stream: &mut TcpStream, error: &str) -> io::Result<()> {
-        let mut content = Vec::new();
-        StreamMessage::Error(error).encode(&mut content);
+        let content = StreamMessage::Error(error).to_octets();
         self.write(stream, &content).await?;
         stream.shutdown().await
     }
 }
 
 /// The plain content of a message; counts towards the bound on all streams until it is dropped.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Deref)]
 pub(crate) struct Content {
+    #[deref(forward)]
     octets: Vec<u8>,
     #[expect(dead_code, reason = "gives back its share when it is dropped")]
     held: BudgetShare,
-}
-
-impl Deref for Content {
-    type Target = [u8];
-    fn deref(&self) -> &[u8] {
-        &self.octets
-    }
 }
 
 /// What one stream holds of the bound on all; free again when this is dropped.

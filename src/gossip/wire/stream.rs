@@ -108,6 +108,13 @@ impl<'a> StreamMessage<'a> {
         })
     }
 
+    /// Encodes the plain content.
+    pub fn to_octets(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        self.encode(&mut out);
+        out
+    }
+
     /// Appends the plain content to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let writer = &mut Writer::old(out);

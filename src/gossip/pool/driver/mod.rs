@@ -22,19 +22,18 @@ use super::backlog::Backlog;
 use super::config::{Config, Scope, is_allowed};
 use super::counts::{Counts, Reason};
 use super::gate::Gate;
-use super::keys::{Keys, QueryAnswers};
 use super::limit::{OncePerMinute, Tally};
-use super::shared::{Command, Shared};
+use super::shared::{Command, QueryAnswers, Shared};
 use super::{StartError, exchange, join, keys, serve};
 use crate::clock;
 use crate::gossip::actions::{Actions, Time};
 use crate::gossip::admission::Admission;
 use crate::gossip::serf::{Input, Outcome, QueryId, SavedState, Serf, SerfError};
 use crate::gossip::snapshot::{Snapshot, Store};
-use crate::gossip::swim::{Name, WitnessInput};
+use crate::gossip::swim::{self, Name, WitnessInput};
 use crate::gossip::tags::Server;
-use crate::gossip::transport::{Datagrams, Sockets, Streams, bind};
-use crate::gossip::wire::{Codec, DropReason};
+use crate::gossip::transport::{Datagrams, Streams, bind};
+use crate::gossip::wire::{Codec, DropReason, Message};
 use crate::metrics::Metrics;
 use crate::task::Tasks;
 use crate::types::{Member, MemberStatus};
@@ -81,7 +80,7 @@ struct OpenQuery {
 
 /// The task, and all that only it needs.
 pub(super) struct Driver {
-    shared: Arc<Shared>,
+    pub(super) shared: Arc<Shared>,
     datagrams: Datagrams,
     commands: mpsc::Receiver<Command>,
     codec: Codec,
@@ -91,7 +90,8 @@ pub(super) struct Driver {
     received: Vec<u8>,
     /// The datagram that goes next.
     sealed: Vec<u8>,
-    keys: Keys,
+    /// Operations for the task that owns the keyring.
+    keys: mpsc::Sender<keys::Operation>,
     queries: HashMap<QueryId, OpenQuery>,
     leaves: Vec<oneshot::Sender<()>>,
     snapshot: Option<Snapshot>,
@@ -119,19 +119,14 @@ impl Driver {
         metrics: &Metrics,
         tasks: &Tasks,
     ) -> Result<Self, StartError> {
-        let Sockets {
-            address,
-            datagrams,
-            listener,
-        } = bind(config.bind).map_err(|source| StartError::Bind {
-            address: config.bind,
-            source,
-        })?;
+        let address = config.bind;
+        let sockets = bind(address).map_err(|source| StartError::Bind { address, source })?;
+        let (address, listener) = (sockets.address, sockets.listener);
         warn_of_plain_text(&config);
         let remembered = store.as_ref().map(Store::remembered).unwrap_or_default();
         let (streams_max, keyring_file) = (config.streams_max, config.keyring_file.clone());
         let (commands, waiting) = mpsc::channel(COMMANDS_MAX);
-        let (keys, operations) = Keys::new();
+        let (keys, operations) = mpsc::channel(keys::WAITING_MAX);
         let keyring = Arc::new(ArcSwapOption::from_pointee(config.keyring.clone()));
         let codec = Codec::new(config.wire.clone(), Arc::clone(&keyring));
         let serf = make_protocol(&config, address, &admission, &remembered, codec.overhead())?;
@@ -163,7 +158,7 @@ impl Driver {
         shared.spawn(join::rejoin(Arc::clone(&shared), remembered));
         Ok(Self {
             shared,
-            datagrams,
+            datagrams: sockets.datagrams,
             commands: waiting,
             codec,
             backlog: Backlog::default(),
@@ -181,11 +176,6 @@ impl Driver {
             figures_due: Time::ZERO,
             left: false,
         })
-    }
-
-    /// What the tasks of the pool share.
-    pub(super) fn shared(&self) -> Arc<Shared> {
-        Arc::clone(&self.shared)
     }
 
     /// Drives the pool until it has left or the agent stops.
@@ -253,12 +243,9 @@ impl Driver {
             let _ = self.feed(protocol, Input::Tick);
         }
         for _ in 0..MESSAGES_OF_A_TURN {
-            let Self {
-                backlog, actions, ..
-            } = self;
-            let handled = backlog.pop(|from, message| {
+            let handled = self.backlog.pop(|from, message| {
                 // What a packet says has no effect if it is refused.
-                let _ = protocol.handle(now, Input::Packet { from, message }, actions);
+                let _ = protocol.handle(now, packet(from, message), &mut self.actions);
             });
             if !handled {
                 break;
@@ -271,11 +258,11 @@ impl Driver {
         if now >= self.figures_due {
             self.figures_due = now + FIGURES_INTERVAL;
             let counts = &shared.counts;
-            counts.troubles(protocol.troubles(), protocol.coordinate_resets());
+            counts.troubles(protocol.swim().troubles(), protocol.coordinate_resets());
             counts.clocks(protocol.clocks());
             let queues = protocol.queues().into_iter();
             counts.queues(queues.chain([("backlog", self.backlog.len())]));
-            counts.health_score(protocol.health_score());
+            counts.health_score(protocol.swim().health_score());
         }
     }
 
@@ -295,28 +282,20 @@ impl Driver {
 
     /// Takes the packet in the first `octets` of the buffer.
     fn packet(&mut self, protocol: &mut Serf, octets: usize, from: SocketAddr) {
-        let Self {
-            shared,
-            codec,
-            backlog,
-            actions,
-            received,
-            ..
-        } = self;
-        let counts = &shared.counts;
+        let (shared, counts) = (&self.shared, &self.shared.counts);
         counts.received(octets);
         if !is_allowed(&shared.allowed, from.ip()) {
             counts.dropped(Reason::Network);
             return;
         }
         let now = shared.now();
-        let datagram = received.get(..octets).unwrap_or_default();
-        let opened = codec.open(datagram, &mut |message| {
+        let datagram = self.received.get(..octets).unwrap_or_default();
+        let opened = self.codec.open(datagram, &mut |message| {
             counts.message(&message);
             if !Backlog::takes(&message) {
                 // What a packet says has no effect if it is refused.
-                let _ = protocol.handle(now, Input::Packet { from, message }, actions);
-            } else if !backlog.push(from, &message) {
+                let _ = protocol.handle(now, packet(from, message), &mut self.actions);
+            } else if !self.backlog.push(from, &message) {
                 counts.dropped(Reason::Queue);
             }
         });
@@ -350,17 +329,10 @@ impl Driver {
     /// may lead to further inputs, and those to further packets.
     fn carry_out(&mut self, protocol: &mut Serf) {
         loop {
-            let Self {
-                shared,
-                datagrams,
-                codec,
-                actions,
-                sealed,
-                ..
-            } = self;
-            for (to, checksum, payload) in actions.packets() {
-                codec.seal(payload, checksum, sealed);
-                match datagrams.send(sealed, to) {
+            let (shared, sealed) = (&self.shared, &mut self.sealed);
+            for (to, checksum, payload) in self.actions.packets() {
+                self.codec.seal(payload, checksum, sealed);
+                match self.datagrams.send(sealed, to) {
                     Ok(()) => shared.counts.sent(sealed.len()),
                     Err(error) => {
                         shared.counts.dropped(Reason::Send);
@@ -368,11 +340,11 @@ impl Driver {
                     }
                 }
             }
-            for request in actions.requests.drain(..) {
+            for request in self.actions.requests.drain(..) {
                 exchange::carry_out(shared, request);
             }
-            let notices = std::mem::take(&mut actions.notices);
-            actions.clear();
+            let notices = std::mem::take(&mut self.actions.notices);
+            self.actions.clear();
             if notices.is_empty() {
                 return;
             }
@@ -390,14 +362,19 @@ impl Driver {
         self.publish_due = self.shared.now() + pause;
         self.published = protocol.members_version();
         if self.shared.scope == Scope::Lan {
-            let input = Input::Witness(WitnessInput::Witnesses(witnesses(&members)));
+            let input = swim::Input::Witness(WitnessInput::Witnesses(witnesses(&members)));
             // This input cannot fail.
-            let _ = self.feed(protocol, input);
+            let _ = self.feed(protocol, Input::Swim(input));
         }
         self.shared.counts.members(&members);
         self.shared.members.store(Arc::new(members));
         self.shared.changed.send_modify(|count| *count += 1);
     }
+}
+
+/// Makes the input for one message of a packet.
+fn packet(from: SocketAddr, message: Message<'_>) -> Input<'_> {
+    Input::Swim(swim::Input::Packet { from, message })
 }
 
 /// Names the witnesses of a LAN pool: its living herald servers.

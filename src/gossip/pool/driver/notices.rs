@@ -1,6 +1,7 @@
 //! What the driver does with what the protocol tells.
 
 use super::Driver;
+use crate::gossip::pool::keys;
 use crate::gossip::serf::{Change, Input, KeyOperation, Notice, QueryId, Serf};
 use crate::gossip::swim::Name;
 use crate::types::Member;
@@ -20,7 +21,8 @@ impl Driver {
                 operation,
             } => {
                 tell_of_key_operation(pool, &by, &operation);
-                if let Err(answer) = self.keys.begin(query, operation) {
+                if self.keys.try_send((query, operation)).is_err() {
+                    let answer = keys::failed(keys::BUSY);
                     let input = Input::AnswerKeys { query, answer };
                     let now = self.shared.now();
                     let _ = protocol.handle(now, input, &mut self.actions);
@@ -79,19 +81,8 @@ impl Driver {
 }
 
 fn tell_of_member(pool: &str, change: Change, member: &Member) {
-    let Member {
-        name,
-        address,
-        port,
-        ..
-    } = member;
-    match change {
-        Change::Joined => tracing::info!(pool, "member joined: {name} {address}:{port}"),
-        Change::Left => tracing::info!(pool, "member left: {name} {address}:{port}"),
-        Change::Failed => tracing::info!(pool, "member failed: {name} {address}:{port}"),
-        Change::Updated => tracing::info!(pool, "member updated: {name} {address}:{port}"),
-        Change::Reaped => tracing::info!(pool, "member reaped: {name} {address}:{port}"),
-    }
+    let (name, address, port) = (&member.name, member.address, member.port);
+    tracing::info!(pool, "member {change}: {name} {address}:{port}");
 }
 
 /// Lists change nothing, and monitoring asks for them again and again: they are told at debug.

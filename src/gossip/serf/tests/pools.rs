@@ -5,10 +5,18 @@ use std::time::Duration;
 
 use super::*;
 use crate::gossip::actions::Request;
+use crate::gossip::serf::layer::Leave;
 use crate::gossip::serf::{
     Input, KeyAnswer, KeyOperation, Memory, Outcome, Own, Query, QueryId, Serf, SerfError,
 };
 use crate::gossip::wire::{Message as Packet, StreamMessage};
+
+impl Serf {
+    /// Whether the leave has come to its end: [`Notice::LeftPool`] was given.
+    fn has_left(&self) -> bool {
+        matches!(self.layer.leave, Leave::Done)
+    }
+}
 
 /// A packet on its way.
 struct Sent {
@@ -96,7 +104,8 @@ impl Network {
         for request in actions.requests {
             match request {
                 Request::Ping { to, sequence, .. } if self.reaches(at, to) => {
-                    self.handle(at, Input::StreamAck { sequence }).unwrap();
+                    self.handle(at, Input::Swim(swim::Input::StreamAck { sequence }))
+                        .unwrap();
                 }
                 Request::Ping { .. } => {}
                 Request::Exchange { to, join } => self.exchange(at, to, join),
@@ -117,7 +126,7 @@ impl Network {
             for part in parts(&sent.payload) {
                 let message = Packet::decode(part).unwrap();
                 let from = sent.from;
-                self.handle(sent.to, Input::Packet { from, message })
+                self.handle(sent.to, Input::Swim(swim::Input::Packet { from, message }))
                     .unwrap();
             }
         }
@@ -256,8 +265,8 @@ fn other_tags_get_around() {
 fn an_event_is_told_to_everybody_once() {
     let mut network = Network::of(5);
     let fire = Input::Fire {
-        name: "deploy",
-        payload: b"v2",
+        name: "deploy".into(),
+        payload: b"v2".into(),
         coalesce: false,
     };
     let fired = network.give(3, fire).unwrap();
@@ -411,7 +420,10 @@ fn a_node_that_failed_has_left_once_somebody_says_so() {
     network.nodes.remove(&address(2));
     network.pass(Duration::from_secs(60));
     network.notices.clear();
-    let force = |node, prune| Input::ForceLeave { node, prune };
+    let force = |node: &str, prune| Input::ForceLeave {
+        node: node.into(),
+        prune,
+    };
     let unknown = network.give(1, force("nobody", false));
     assert_eq!(unknown, Err(SerfError::Unknown("nobody".to_owned())));
     network.give(1, force("n2", false)).unwrap();
@@ -431,7 +443,7 @@ fn a_node_that_failed_has_left_once_somebody_says_so() {
 fn a_live_node_that_is_told_to_leave_stays() {
     let mut network = Network::of(4);
     let force = Input::ForceLeave {
-        node: "n3",
+        node: "n3".into(),
         prune: true,
     };
     network.give(1, force).unwrap();
