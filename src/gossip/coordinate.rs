@@ -132,12 +132,9 @@ impl PeerSamples {
             self.round_trips.rotate_left(1);
             self.count -= 1;
         }
+        self.round_trips[self.count] = seconds;
+        self.count += 1;
         let mut sorted = self.round_trips;
-        if let Some(place) = self.round_trips.get_mut(self.count) {
-            *place = seconds;
-            self.count += 1;
-            sorted = self.round_trips;
-        }
         let (measured, _) = sorted.split_at_mut(self.count);
         measured.sort_by(f64::total_cmp);
         measured.get(self.count / 2).copied().unwrap_or(seconds)
@@ -238,9 +235,7 @@ impl Locator {
 
     /// Corrects for what no place in the space can express.
     fn adjust(&mut self, other: &Coordinate, seconds: f64) {
-        if let Some(sample) = self.samples.get_mut(self.next) {
-            *sample = seconds - raw_distance(&self.own, other);
-        }
+        self.samples[self.next] = seconds - raw_distance(&self.own, other);
         self.next = (self.next + 1) % ADJUSTMENT_SAMPLES;
         let sum: f64 = self.samples.iter().sum();
         #[expect(clippy::cast_precision_loss, reason = "20 samples")]
@@ -270,10 +265,7 @@ impl Locator {
     /// The direction from `other` to here, one long, and how far it is; random, and no way at
     /// all, where both are at one place.
     fn direction_from(&mut self, other: &Coordinate) -> ([f64; DIMENSIONS], f64) {
-        let mut direction = self.own.vector;
-        for (place, origin) in direction.iter_mut().zip(other.vector) {
-            *place -= origin;
-        }
+        let direction = difference(&self.own, other);
         let apart = length(&direction);
         if apart > ZERO {
             return (direction.map(|place| place / apart), apart);
@@ -284,11 +276,13 @@ impl Locator {
             return (drawn.map(|place| place / long), 0.0);
         }
         let mut first = [0.0; DIMENSIONS];
-        if let Some(place) = first.first_mut() {
-            *place = 1.0;
-        }
+        first[0] = 1.0;
         (first, 0.0)
     }
+}
+
+fn difference(one: &Coordinate, other: &Coordinate) -> [f64; DIMENSIONS] {
+    std::array::from_fn(|axis| one.vector[axis] - other.vector[axis])
 }
 
 fn length(vector: &[f64; DIMENSIONS]) -> f64 {
@@ -297,11 +291,7 @@ fn length(vector: &[f64; DIMENSIONS]) -> f64 {
 
 /// Distance in seconds, without adjustments.
 fn raw_distance(one: &Coordinate, other: &Coordinate) -> f64 {
-    let mut apart = one.vector;
-    for (place, origin) in apart.iter_mut().zip(other.vector) {
-        *place -= origin;
-    }
-    length(&apart) + one.height + other.height
+    length(&difference(one, other)) + one.height + other.height
 }
 
 /// Distance in seconds; [`Coordinate::distance`] without its bounds, so that numbers that are

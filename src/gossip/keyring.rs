@@ -5,12 +5,12 @@
 //! a JSON array of keys in base64, the primary first, as serf keeps it, for its owner only.
 
 use std::ffi::OsString;
+use std::fs;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
-use std::{fmt, fs};
 
 use data_encoding::BASE64;
 
@@ -21,7 +21,8 @@ pub const KEYS_MAX: usize = 64;
 const FILE_OCTETS_MAX: u64 = 16 << 10;
 
 /// A key of AES-128, -192 or -256. Its debug form does not show it.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("Key({} octets)", _0.len())]
 pub struct Key(Box<[u8]>);
 
 /// The octets or the text are no key; nothing was changed.
@@ -73,12 +74,6 @@ impl FromStr for Key {
     }
 }
 
-impl fmt::Debug for Key {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "Key({} octets)", self.0.len())
-    }
-}
-
 /// Why a keyring stays as it is; the first two texts are those that peers send.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyringError {
@@ -96,8 +91,6 @@ pub enum KeyringError {
 /// The keys of a pool, never none. An immutable value: each change makes another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Keyring {
-    /// Encrypts.
-    primary: Key,
     /// All keys, the primary first, none twice.
     keys: Vec<Key>,
 }
@@ -105,15 +98,13 @@ pub struct Keyring {
 impl Keyring {
     /// A keyring whose only key is `primary`.
     pub fn new(primary: Key) -> Self {
-        Self {
-            keys: vec![primary.clone()],
-            primary,
-        }
+        let keys = vec![primary];
+        Self { keys }
     }
 
     /// The key that encrypts.
     pub fn primary(&self) -> &Key {
-        &self.primary
+        &self.keys[0]
     }
 
     /// All keys, the primary first.
@@ -147,7 +138,6 @@ impl Keyring {
         }
         let others = self.keys.iter().filter(|other| *other != key);
         Ok(Self {
-            primary: key.clone(),
             keys: [key].into_iter().chain(others).cloned().collect(),
         })
     }
@@ -157,7 +147,7 @@ impl Keyring {
     /// # Errors
     /// It is the primary.
     pub fn remove(&self, key: &Key) -> Result<Self, KeyringError> {
-        if self.primary == *key {
+        if self.primary() == key {
             return Err(KeyringError::Primary);
         }
         let mut keyring = self.clone();

@@ -101,7 +101,7 @@ pub struct UserEvent {
 }
 
 /// Names a query that this node has been asked; for the answer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct QueryId {
     /// When it was asked, in Lamport time of queries.
     pub time: LamportTime,

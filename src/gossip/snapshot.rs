@@ -6,8 +6,7 @@
 //! torn, says nothing. Lines are appended and reach the disk within half a second; a file that
 //! has grown too long is written anew beside the old one and takes its place.
 
-use std::collections::{BTreeMap, HashMap};
-use std::fmt::Write as _;
+use std::collections::HashMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::net::SocketAddr;
@@ -33,14 +32,9 @@ const READ_OCTETS_MAX: u64 = 256 * 1_024 * 1_024;
 /// Time between two writes: a crash forgets no more than this.
 const WRITE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Keeps what it is told in a file. Clones share it.
-#[derive(Clone, Debug)]
+/// Collects the records that [`Snapshot::write`] keeps in a file.
+#[derive(Debug, Default)]
 pub(crate) struct Snapshot {
-    shared: Arc<Shared>,
-}
-
-#[derive(Debug)]
-struct Shared {
     /// What has not been written yet.
     pending: Mutex<PendingRecords>,
     woken: Notify,
@@ -67,17 +61,8 @@ pub(crate) struct Store {
     path: PathBuf,
     file: File,
     octets: u64,
-    known: FileContent,
+    known: SavedState,
     rejoin_after_leave: bool,
-}
-
-/// What a file says.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct FileContent {
-    alive: BTreeMap<Name, SocketAddr>,
-    clock: LamportTime,
-    event_clock: LamportTime,
-    query_clock: LamportTime,
 }
 
 impl Store {
@@ -110,31 +95,26 @@ impl Store {
         let octets = u64::try_from(content.len()).unwrap_or(READ_OCTETS_MAX);
         file.set_len(octets)?;
         file.seek(SeekFrom::End(0))?;
+        let mut known = SavedState::default();
+        known.replay(&content, rejoin_after_leave);
         Ok(Self {
             path: path.to_owned(),
             file,
             octets,
-            known: FileContent::read(&content, rejoin_after_leave),
+            known,
             rejoin_after_leave,
         })
     }
 
     /// What is known from before.
     pub(crate) fn remembered(&self) -> SavedState {
-        let alive = self.known.alive.iter();
-        SavedState {
-            alive: alive.map(|(name, at)| (Name::clone(name), *at)).collect(),
-            clock: self.known.clock,
-            event_clock: self.known.event_clock,
-            query_clock: self.known.query_clock,
-        }
+        self.known.clone()
     }
 
     /// Appends what has come, and waits for the disk.
-    fn append(&mut self, pending: PendingRecords) -> io::Result<()> {
-        let mut lines = String::new();
-        self.known
-            .take(pending, self.rejoin_after_leave, &mut lines);
+    fn append(&mut self, pending: &PendingRecords) -> io::Result<()> {
+        let lines = pending.lines();
+        self.known.replay(lines.as_bytes(), self.rejoin_after_leave);
         self.file.write_all(lines.as_bytes())?;
         self.file.sync_data()?;
         self.octets += u64::try_from(lines.len()).unwrap_or(READ_OCTETS_MAX);
@@ -165,16 +145,23 @@ impl Store {
     }
 }
 
-impl FileContent {
-    fn read(content: &[u8], rejoin_after_leave: bool) -> Self {
-        let mut known = Self::default();
+impl SavedState {
+    /// Writes all of it as the lines of a file.
+    fn lines(&self) -> String {
+        let members = self.alive.iter().map(|(name, at)| (name, Some(*at)));
+        let clocks = [self.clock, self.event_clock, self.query_clock];
+        lines(members, clocks.map(Some))
+    }
+
+    /// Applies the lines of a file.
+    fn replay(&mut self, content: &[u8], rejoin_after_leave: bool) {
         for line in content.split(|octet| *octet == b'\n') {
             let Ok(line) = std::str::from_utf8(line) else {
                 continue;
             };
             if line == "leave" {
                 if !rejoin_after_leave {
-                    known = Self::default();
+                    *self = Self::default();
                 }
                 continue;
             }
@@ -182,15 +169,14 @@ impl FileContent {
                 continue;
             };
             match what {
-                "alive" => known.read_alive(value),
-                "not-alive" => drop(known.alive.remove(value)),
-                "clock" => known.clock = value.parse().unwrap_or(known.clock),
-                "event-clock" => known.event_clock = value.parse().unwrap_or(known.event_clock),
-                "query-clock" => known.query_clock = value.parse().unwrap_or(known.query_clock),
+                "alive" => self.read_alive(value),
+                "not-alive" => drop(self.alive.remove(value)),
+                "clock" => self.clock = value.parse().unwrap_or(self.clock),
+                "event-clock" => self.event_clock = value.parse().unwrap_or(self.event_clock),
+                "query-clock" => self.query_clock = value.parse().unwrap_or(self.query_clock),
                 _ => {}
             }
         }
-        known
     }
 
     fn read_alive(&mut self, value: &str) {
@@ -202,68 +188,31 @@ impl FileContent {
             self.alive.insert(name.into(), address);
         }
     }
+}
 
-    /// Takes what has come and appends its lines to `lines`.
-    fn take(&mut self, pending: PendingRecords, rejoin_after_leave: bool, lines: &mut String) {
-        for (name, address) in pending.members {
-            if let Some(address) = address {
-                line(lines, "alive", &format_args!("{name} {address}"));
-                self.alive.insert(name, address);
-            } else {
-                line(lines, "not-alive", &name);
-                self.alive.remove(&name);
-            }
-        }
-        let Clocks {
-            member,
-            event,
-            query,
-        } = pending.clocks;
-        for (what, new, known) in [
-            ("clock", member, &mut self.clock),
-            ("event-clock", event, &mut self.event_clock),
-            ("query-clock", query, &mut self.query_clock),
-        ] {
-            if let Some(new) = new {
-                line(lines, what, &new);
-                *known = new;
-            }
-        }
-        if pending.leave {
-            lines.push_str("leave\n");
-            if !rejoin_after_leave {
-                *self = Self::default();
-            }
-        }
-    }
-
+impl PendingRecords {
     fn lines(&self) -> String {
-        let mut lines = String::new();
-        for (name, address) in &self.alive {
-            line(&mut lines, "alive", &format_args!("{name} {address}"));
-        }
-        line(&mut lines, "clock", &self.clock);
-        line(&mut lines, "event-clock", &self.event_clock);
-        line(&mut lines, "query-clock", &self.query_clock);
-        lines
+        let members = self.members.iter().map(|(name, at)| (name, *at));
+        let clocks = [self.clocks.member, self.clocks.event, self.clocks.query];
+        lines(members, clocks) + if self.leave { "leave\n" } else { "" }
     }
 }
 
-fn line(lines: &mut String, what: &str, value: &dyn std::fmt::Display) {
-    writeln!(lines, "{what}: {value}").expect("a string takes all that is written to it");
+/// Writes a line for each member, and for each clock that has a time.
+fn lines<'a>(
+    members: impl Iterator<Item = (&'a Name, Option<SocketAddr>)>,
+    times: [Option<LamportTime>; 3],
+) -> String {
+    let members = members.map(|(name, address)| match address {
+        Some(address) => format!("alive: {name} {address}\n"),
+        None => format!("not-alive: {name}\n"),
+    });
+    let clocks = std::iter::zip(["clock", "event-clock", "query-clock"], times);
+    let clocks = clocks.filter_map(|(clock, time)| Some(format!("{clock}: {}\n", time?)));
+    members.chain(clocks).collect()
 }
 
 impl Snapshot {
-    /// Keeps what it will be told in `store`, which [`Snapshot::write`] writes.
-    pub(crate) fn new() -> Self {
-        Self {
-            shared: Arc::new(Shared {
-                pending: Mutex::default(),
-                woken: Notify::new(),
-            }),
-        }
-    }
-
     /// Keeps one thing. Never waits; it is on the disk within half a second.
     pub(crate) fn remember(&self, memory: Memory) {
         let mut pending = self.lock();
@@ -280,24 +229,20 @@ impl Snapshot {
             Memory::Leave => pending.leave = true,
         }
         drop(pending);
-        self.shared.woken.notify_one();
+        self.woken.notify_one();
     }
 
     /// Writes what comes until `stopping`, and then what has come by then.
-    pub(crate) async fn write(self, store: Store, stopping: CancellationToken) {
-        let mut store = Some(store);
+    pub(crate) async fn write(self: Arc<Self>, mut store: Store, stopping: CancellationToken) {
         let mut failing = false;
-        while let Some(mut open) = store.take() {
+        loop {
             let stop = tokio::select! {
                 () = stopping.cancelled() => true,
-                () = self.shared.woken.notified() => false,
+                () = self.woken.notified() => false,
             };
             let pending = std::mem::take(&mut *self.lock());
-            let write = move || {
-                let written = open.append(pending);
-                (open, written)
-            };
-            let Ok((open, written)) = tokio::task::spawn_blocking(write).await else {
+            let write = move || (store.append(&pending), store);
+            let Ok((written, open)) = tokio::task::spawn_blocking(write).await else {
                 return; // The runtime ends.
             };
             match written {
@@ -313,7 +258,7 @@ impl Snapshot {
             if stop {
                 return;
             }
-            store = Some(open);
+            store = open;
             tokio::select! {
                 () = stopping.cancelled() => {}
                 () = tokio::time::sleep(WRITE_INTERVAL) => {}
@@ -323,8 +268,7 @@ impl Snapshot {
 
     /// A panic elsewhere does not make it useless.
     fn lock(&self) -> MutexGuard<'_, PendingRecords> {
-        let pending = &self.shared.pending;
-        pending.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -404,8 +348,8 @@ mod tests {
     fn a_torn_line_does_not_spoil_the_next_one() {
         let directory = Directory::with("torn", "alive: z 10.0.0.9:1\nalive: torn 10.0.0.3:79");
         let mut store = Store::open(&directory.file(), false).unwrap();
-        store.append(all()).unwrap();
-        let names: Vec<_> = directory.remembered(false).alive;
+        store.append(&all()).unwrap();
+        let names = Vec::from_iter(directory.remembered(false).alive);
         let expected = [("a", "10.0.0.1:8301"), ("z", "10.0.0.9:1")];
         assert_eq!(
             names,
@@ -418,7 +362,7 @@ mod tests {
         let content = "alive: a 10.0.0.1:7946\nclock: 3\nleave\nevent-clock: 4\n";
         let directory = Directory::with("leave", content);
         let cleared = directory.remembered(false);
-        assert_eq!(cleared.alive, []);
+        assert_eq!(cleared.alive, [].into());
         assert_eq!((cleared.clock, cleared.event_clock), (0, 4));
         let kept = directory.remembered(true);
         assert_eq!(kept.alive.len(), 1);
@@ -435,7 +379,7 @@ mod tests {
             let mut pending = all();
             pending.members.extend(many('x'));
             pending.clocks.member = Some(clock);
-            store.append(pending).unwrap();
+            store.append(&pending).unwrap();
             longest = longest.max(fs::metadata(directory.file()).unwrap().len());
         }
         assert!(longest <= COMPACT_OCTETS_MIN + 2_000, "{longest}");
@@ -449,7 +393,7 @@ mod tests {
     async fn what_was_told_before_the_end_is_in_the_file() {
         let directory = Directory::new("stop");
         let store = Store::open(&directory.file(), false).unwrap();
-        let snapshot = Snapshot::new();
+        let snapshot = Arc::new(Snapshot::default());
         snapshot.remember(Memory::Alive("a".into(), at("10.0.0.1:8301")));
         snapshot.remember(Memory::Alive("evil\nleave".into(), at("10.0.0.2:8301")));
         snapshot.remember(Memory::Clock(9));
@@ -457,7 +401,7 @@ mod tests {
         stopping.cancel();
         snapshot.write(store, stopping).await;
         let remembered = directory.remembered(false);
-        assert_eq!(remembered.alive, [("a".into(), at("10.0.0.1:8301"))]);
+        assert_eq!(remembered.alive, [("a".into(), at("10.0.0.1:8301"))].into());
         assert_eq!(remembered.clock, 9);
     }
 }

@@ -44,32 +44,6 @@ impl Lan {
         }
     }
 
-    /// Checks somebody without regard to others.
-    fn check(&self, candidate: &Candidate<'_>) -> Result<(), Refusal> {
-        if self.is_own(candidate) {
-            return Ok(());
-        }
-        let (name, tags) = (candidate.name, candidate.tags);
-        let id = text(tags, "id");
-        if self.has_own_id(candidate) {
-            return refuse(
-                name,
-                &format!("has conflicting node ID '{id}' with this agent's ID"),
-            );
-        }
-        let datacenter = text(tags, "dc");
-        if Role::of(tags) != Role::Unknown && datacenter != self.datacenter {
-            return refuse(name, &format!("part of wrong datacenter '{datacenter}'"));
-        }
-        match text(tags, "segment") {
-            "" => self.validate_kind(candidate),
-            segment => refuse(
-                name,
-                &format!("part of wrong segment '{segment}' (expected '')"),
-            ),
-        }
-    }
-
     /// Refuses servers of another kind, if this agent is a server.
     fn validate_kind(&self, candidate: &Candidate<'_>) -> Result<(), Refusal> {
         if !self.is_of_another_kind(candidate) {
@@ -97,11 +71,13 @@ impl Lan {
     fn is_own(&self, candidate: &Candidate<'_>) -> bool {
         candidate.name == self.name && candidate.address.ip().to_canonical() == self.ip
     }
+}
 
-    fn validate_all(&self, candidates: &[Candidate<'_>]) -> Result<(), Refusal> {
+impl Admission for Lan {
+    fn may_merge(&self, candidates: &[Candidate<'_>]) -> Result<(), Refusal> {
         let mut names_by_id = HashMap::new();
         for candidate in candidates {
-            self.check(candidate)?;
+            self.may_enter(candidate)?;
             let id = text(candidate.tags, "id");
             if id.is_empty() || !candidate.is_present() {
                 continue;
@@ -118,18 +94,32 @@ impl Lan {
         }
         Ok(())
     }
-}
 
-impl Admission for Lan {
-    fn may_join(&self, present: &[Candidate<'_>]) -> Result<(), Refusal> {
-        self.validate_all(present)
-    }
-    fn may_merge(&self, candidates: &[Candidate<'_>]) -> Result<(), Refusal> {
-        self.validate_all(candidates)
-    }
     fn may_enter(&self, candidate: &Candidate<'_>) -> Result<(), Refusal> {
-        self.check(candidate)
+        if self.is_own(candidate) {
+            return Ok(());
+        }
+        let (name, tags) = (candidate.name, candidate.tags);
+        let id = text(tags, "id");
+        if self.has_own_id(candidate) {
+            return refuse(
+                name,
+                &format!("has conflicting node ID '{id}' with this agent's ID"),
+            );
+        }
+        let datacenter = text(tags, "dc");
+        if Role::of(tags) != Role::Unknown && datacenter != self.datacenter {
+            return refuse(name, &format!("part of wrong datacenter '{datacenter}'"));
+        }
+        match text(tags, "segment") {
+            "" => self.validate_kind(candidate),
+            segment => refuse(
+                name,
+                &format!("part of wrong segment '{segment}' (expected '')"),
+            ),
+        }
     }
+
     fn obstacles(&self, candidates: &[Candidate<'_>]) -> Vec<usize> {
         let mut holders: HashMap<_, Vec<usize>> = HashMap::new();
         let mut obstacles = BTreeSet::new();

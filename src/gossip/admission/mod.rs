@@ -47,14 +47,18 @@ pub trait Admission: Send + Sync + 'static {
     ///
     /// # Errors
     /// Why not.
-    fn may_join(&self, present: &[Candidate<'_>]) -> Result<(), Refusal>;
+    fn may_join(&self, present: &[Candidate<'_>]) -> Result<(), Refusal> {
+        self.may_merge(present)
+    }
 
     /// Whether all of `candidates` (the members on the other side of a join) may be in one pool
     /// with this agent.
     ///
     /// # Errors
     /// Why not; nobody of them is taken in.
-    fn may_merge(&self, candidates: &[Candidate<'_>]) -> Result<(), Refusal>;
+    fn may_merge(&self, candidates: &[Candidate<'_>]) -> Result<(), Refusal> {
+        candidates.iter().try_for_each(|it| self.may_enter(it))
+    }
 
     /// Whether one node that somebody has heard of may be in the pool.
     ///
@@ -75,12 +79,6 @@ pub trait Admission: Send + Sync + 'static {
 pub struct Open;
 
 impl Admission for Open {
-    fn may_join(&self, _present: &[Candidate<'_>]) -> Result<(), Refusal> {
-        Ok(())
-    }
-    fn may_merge(&self, _candidates: &[Candidate<'_>]) -> Result<(), Refusal> {
-        Ok(())
-    }
     fn may_enter(&self, _candidate: &Candidate<'_>) -> Result<(), Refusal> {
         Ok(())
     }

@@ -11,30 +11,13 @@ use super::{Admission, Candidate, Refusal};
 #[derive(Clone, Copy, Debug)]
 pub struct Wan;
 
-impl Wan {
-    fn check(candidate: &Candidate<'_>) -> Result<(), Refusal> {
-        let Candidate {
-            name,
-            address,
-            tags,
-            ..
-        } = candidate;
-        let server = Server::read(name, address.ip(), tags, MemberStatus::None);
+impl Admission for Wan {
+    fn may_enter(&self, candidate: &Candidate<'_>) -> Result<(), Refusal> {
+        let (name, tags) = (candidate.name, candidate.tags);
+        let server = Server::read(name, candidate.address.ip(), tags, MemberStatus::None);
         if candidate.is_present() && server.is_none() {
             return Err(Refusal(format!("Member '{name}' is not a server")));
         }
         Ok(())
-    }
-}
-
-impl Admission for Wan {
-    fn may_join(&self, present: &[Candidate<'_>]) -> Result<(), Refusal> {
-        present.iter().try_for_each(Self::check)
-    }
-    fn may_merge(&self, candidates: &[Candidate<'_>]) -> Result<(), Refusal> {
-        candidates.iter().try_for_each(Self::check)
-    }
-    fn may_enter(&self, candidate: &Candidate<'_>) -> Result<(), Refusal> {
-        Self::check(candidate)
     }
 }

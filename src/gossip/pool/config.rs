@@ -9,7 +9,8 @@ use crate::gossip::{swim, wire};
 use crate::types::Network;
 
 /// Which pool it is; also the value of the label `pool` in the figures.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum Scope {
     /// The agents of one datacenter.
     Lan,
@@ -20,10 +21,7 @@ pub enum Scope {
 impl Scope {
     /// The word for it: `lan` or `wan`.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Lan => "lan",
-            Self::Wan => "wan",
-        }
+        self.into()
     }
 }
 

@@ -179,6 +179,7 @@ mod tests {
         for scope in [Scope::Lan, Scope::Wan] {
             let counts = Counts::new(scope, &metrics);
             counts.received(10);
+            counts.message(&Message::Nack { sequence: 1 });
             counts.dropped(crate::gossip::wire::DropReason::Key);
             counts.health_score(3);
             counts.clocks([("event", 7)]);
@@ -187,6 +188,8 @@ mod tests {
         }
         let text = metrics.text();
         for line in [
+            "herald_gossip_messages_total{pool=\"lan\",type=\"nack\"} 1",
+            "herald_gossip_messages_total{pool=\"lan\",type=\"indirect_ping\"} 0",
             "herald_gossip_packets_received_total{pool=\"lan\"} 1",
             "herald_gossip_octets_received_total{pool=\"wan\"} 10",
             "herald_gossip_dropped_total{pool=\"wan\",reason=\"key\"} 1",

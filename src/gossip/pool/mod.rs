@@ -56,7 +56,6 @@ pub enum StartError {
         /// Where.
         address: SocketAddr,
         /// Why not.
-        #[source]
         source: std::io::Error,
     },
     /// The tags are too long.
@@ -68,7 +67,6 @@ pub enum StartError {
         /// Which.
         path: String,
         /// Why not.
-        #[source]
         source: std::io::Error,
     },
 }
@@ -102,17 +100,13 @@ impl Pool {
         metrics: &Metrics,
         tasks: &Tasks,
     ) -> Result<Self, StartError> {
-        let store = match &config.snapshot {
-            None => None,
-            Some(path) => {
-                let store = Store::open(path, config.rejoin_after_leave);
-                Some(store.map_err(|source| StartError::File {
-                    path: path.display().to_string(),
-                    source,
-                })?)
-            }
-        };
-        let driver = Driver::start(config, admission, store, metrics, tasks)?;
+        let store = config.snapshot.as_ref().map(|path| {
+            Store::open(path, config.rejoin_after_leave).map_err(|source| StartError::File {
+                path: path.display().to_string(),
+                source,
+            })
+        });
+        let driver = Driver::start(config, admission, store.transpose()?, metrics, tasks)?;
         let shared = Arc::clone(&driver.shared);
         shared.tasks.spawn(driver.run());
         Ok(Self { shared })

@@ -1,7 +1,6 @@
 //! What stands on the membership protocol: everything that is remembered, and when something of it
 //! is due.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,14 +18,8 @@ use crate::gossip::actions::{Actions, Time};
 use crate::gossip::admission::{Admission, Candidate, Refusal};
 use crate::gossip::coordinate::{self, Locator};
 use crate::gossip::swim::{self, Broadcasts, Delegate, Event, Name, Node, Room, State};
+use crate::log::OncePerMinute;
 use crate::types::MemberStatus;
-
-/// Octets that a broadcast takes in a packet besides itself: its length.
-const PART_OCTETS: usize = 2;
-/// Time between two notices of a conflict about one name.
-const CONFLICT_INTERVAL: Duration = Duration::from_secs(60);
-/// Names whose conflicts are told at most once a minute; beyond them nothing is told.
-const CONFLICTS_MAX: usize = 1_024;
 
 /// How far this node's leave is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,7 +61,7 @@ pub(super) struct Layer {
     pub(super) query_queue: Broadcasts,
     pub(super) locator: Locator,
     /// When a conflict about each name was last told.
-    conflicts: BTreeMap<Name, Time>,
+    conflicts: OncePerMinute,
     /// Whether events of the exchange that is being taken in are of no interest.
     pub(super) ignore_old: bool,
     pub(super) leave: Leave,
@@ -108,13 +101,13 @@ impl Layer {
         let minimum = |time: LamportTime| if time == 0 { 0 } else { time.saturating_add(1) };
         let mut random = StdRng::seed_from_u64(seed);
         let mut former = Former::default();
-        for (name, _) in &remembered.alive {
+        for name in remembered.alive.keys() {
             former.note(name, swim.nodes_max);
         }
         Self {
             name: own.name.clone(),
             gossip_interval: swim.gossip_interval,
-            broadcast_octets_max: swim.packet_octets_max.saturating_sub(2 + PART_OCTETS),
+            broadcast_octets_max: swim.packet_octets_max.saturating_sub(2 + swim::PART_OCTETS),
             admission,
             members: Members::new(own, swim.nodes_max),
             intents: Intents::default(),
@@ -130,7 +123,7 @@ impl Layer {
             event_queue: Broadcasts::new(),
             query_queue: Broadcasts::new(),
             locator: Locator::new(random.random()),
-            conflicts: BTreeMap::new(),
+            conflicts: OncePerMinute::default(),
             ignore_old: false,
             leave: Leave::No,
             declared: false,
@@ -153,6 +146,11 @@ impl Layer {
 
     pub(super) fn is_leaving(&self) -> bool {
         self.leave != Leave::No
+    }
+
+    /// Refuses an input once this node leaves.
+    pub(super) fn ensure_staying(&self) -> Result<(), SerfError> {
+        (!self.is_leaving()).then_some(()).ok_or(SerfError::Leaving)
     }
 
     /// When [`Layer::tick`] has something to do next.
@@ -196,20 +194,11 @@ impl Layer {
             self.newest_event,
             self.newest_query,
         ];
-        for (place, memory) in [
-            Memory::Clock as fn(LamportTime) -> Memory,
-            Memory::EventClock,
-            Memory::QueryClock,
-        ]
-        .into_iter()
-        .enumerate()
-        {
-            let (Some(time), Some(kept)) = (times.get(place), self.kept.get_mut(place)) else {
-                continue;
-            };
-            if *time > *kept {
-                *kept = *time;
-                self.remember(memory(*time), actions);
+        let memories = [Memory::Clock, Memory::EventClock, Memory::QueryClock];
+        for (place, time) in times.into_iter().enumerate() {
+            if time > self.kept[place] {
+                self.kept[place] = time;
+                self.remember(memories[place](time), actions);
             }
         }
     }
@@ -219,11 +208,6 @@ impl Layer {
         if !self.is_leaving() {
             actions.notices.push(Notice::Remember(memory));
         }
-    }
-
-    /// Has a broadcast ride along, if it can ever fit a packet.
-    pub(super) fn fits_packet(&self, broadcast: &[u8]) -> bool {
-        broadcast.len() <= self.broadcast_octets_max
     }
 
     /// Random members that `suits`, at most `count`.
@@ -244,29 +228,13 @@ impl Layer {
         drawn
     }
 
-    fn conflict(&mut self, now: Time, known: &Node, other: std::net::SocketAddr) -> Option<Notice> {
-        self.conflicts
-            .retain(|_, told| now.saturating_sub(*told) < CONFLICT_INTERVAL);
-        if self.conflicts.contains_key(&known.name) || self.conflicts.len() >= CONFLICTS_MAX {
-            return None;
-        }
-        self.conflicts.insert(known.name.clone(), now);
-        Some(Notice::Conflict {
-            node: known.name.clone(),
-            known: known.address,
-            other,
-        })
-    }
-
     /// Begins the leave of this node.
     pub(super) fn begin_leave(
         &mut self,
         now: Time,
         actions: &mut Actions,
     ) -> Result<(), SerfError> {
-        if self.is_leaving() {
-            return Err(SerfError::Leaving);
-        }
+        self.ensure_staying()?;
         self.remember(Memory::Leave, actions);
         self.leave = Leave::Telling(now + self.config.broadcast_timeout);
         self.declare_leave(now);
@@ -276,9 +244,7 @@ impl Layer {
     /// Ends this node's part without a word: what it says under its name would be taken for a leave of
     /// the one that has it.
     pub(super) fn leave_silently(&mut self, actions: &mut Actions) -> Result<(), SerfError> {
-        if self.is_leaving() {
-            return Err(SerfError::Leaving);
-        }
+        self.ensure_staying()?;
         self.remember(Memory::Leave, actions);
         self.leave = Leave::Done;
         actions.notices.push(Notice::LeftPool);
@@ -307,11 +273,8 @@ impl Layer {
         if matches!(self.leave, Leave::Settling(until) if until <= now) {
             self.leave = Leave::Done;
             let own = self.name.clone();
-            if self.members.die(&own, now).is_some()
-                && let Some(record) = self.members.get(&own)
-            {
-                let notice = Notice::Member(Change::Left, record.member());
-                actions.notices.push(notice);
+            if self.members.die(&own, now).is_some() {
+                self.tell(Change::Left, &own, actions);
             }
             actions.notices.push(Notice::LeftPool);
         }
@@ -370,8 +333,11 @@ impl Delegate for Layer {
             Event::Updated(node) => self.updated(node, actions),
             Event::Verdict(verdict) => actions.notices.push(Notice::Verdict(verdict.clone())),
             Event::Conflict { known, other } => {
-                let notice = self.conflict(now, known, other);
-                actions.notices.extend(notice);
+                if self.conflicts.tells(now, &known.name) {
+                    let (node, known) = (known.name.clone(), known.address);
+                    let notice = Notice::Conflict { node, known, other };
+                    actions.notices.push(notice);
+                }
             }
             Event::RoundTrip {
                 node,
@@ -402,7 +368,7 @@ impl Delegate for Layer {
             &mut self.query_queue,
             &mut self.event_queue,
         ] {
-            queue.fill(room, PART_OCTETS, transmits_max, |_| ());
+            queue.fill(room, transmits_max, |_| ());
         }
     }
 

@@ -61,25 +61,20 @@ impl Record {
 
     /// Takes a leave intent that was said at `time`.
     pub(super) fn leave(&mut self, time: LamportTime, now: Time) -> LeaveEffect {
-        if time <= self.status_time {
+        if time == self.status_time {
             return LeaveEffect::Stale;
         }
-        self.status_time = time;
-        self.depart(now)
+        self.merge_leave(time, now)
     }
 
     /// Takes a leave that a push/pull tells of. It carries the time of the status, not that of the
     /// intent, so that an equal time counts. Where peers add one to it for that reason, two of
     /// them push each other's times up for ever; taken as it is, every order gives one result.
-    pub(super) fn leave_by_state(&mut self, time: LamportTime, now: Time) -> LeaveEffect {
+    pub(super) fn merge_leave(&mut self, time: LamportTime, now: Time) -> LeaveEffect {
         if time < self.status_time {
             return LeaveEffect::Stale;
         }
         self.status_time = time;
-        self.depart(now)
-    }
-
-    fn depart(&mut self, now: Time) -> LeaveEffect {
         match self.status {
             MemberStatus::Alive => {
                 self.status = MemberStatus::Leaving;
@@ -131,7 +126,7 @@ impl Record {
 }
 
 /// All members, in the order of their names.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Members {
     records: BTreeMap<Name, Record>,
     /// How many members are at each address.
@@ -149,12 +144,8 @@ pub(super) struct Members {
 impl Members {
     pub(super) fn new(own: &Node, limit: usize) -> Self {
         let mut members = Self {
-            records: BTreeMap::new(),
-            addresses: HashMap::new(),
-            ids: HashMap::new(),
-            prunes: VecDeque::new(),
             limit,
-            version: 0,
+            ..Self::default()
         };
         members.create(own);
         members
@@ -179,13 +170,8 @@ impl Members {
     }
 
     /// Takes a leave of a member that a push/pull tells of.
-    pub(super) fn leave_by_state(
-        &mut self,
-        name: &str,
-        time: LamportTime,
-        now: Time,
-    ) -> LeaveEffect {
-        self.change(name, |record| record.leave_by_state(time, now))
+    pub(super) fn merge_leave(&mut self, name: &str, time: LamportTime, now: Time) -> LeaveEffect {
+        self.change(name, |record| record.merge_leave(time, now))
             .unwrap_or(LeaveEffect::Stale)
     }
 

@@ -4,18 +4,17 @@ use std::time::Duration;
 
 use super::intents::Intent;
 use super::layer::{Layer, Leave};
-use super::members::LeaveEffect;
+use super::members::{LeaveEffect, Record};
 use super::message::{self, Message};
 use super::state::State;
 use super::{Change, LamportTime, Memory, Notice, SerfError, meta};
 use crate::gossip::actions::{Actions, Request, Time};
 use crate::gossip::swim::{Name, Node};
+use crate::gossip::wire::is_name;
 use crate::types::MemberStatus;
 
 /// Time between two log lines about what others say of this node, however often they do.
 const QUIET: Duration = Duration::from_secs(60);
-/// Octets of a node's name at most.
-const NAME_OCTETS_MAX: usize = 255;
 
 /// Names of former members that are remembered.
 const FORMER_MAX: usize = 65_536;
@@ -31,9 +30,7 @@ impl Layer {
             self.members.revive(&node.name);
         } else {
             if let Some(displaced) = self.members.create(node) {
-                self.erased(&displaced.name, actions);
-                let notice = Notice::Member(Change::Reaped, displaced.member());
-                actions.notices.push(notice);
+                self.erased(&displaced, actions);
             }
             match self.intents.take(&node.name, now) {
                 Some((time, Intent::Join)) => {
@@ -154,7 +151,7 @@ impl Layer {
         }
         for (name, time) in times {
             if is_name(name) && self.members.get(name).is_none() {
-                self.note_former(name);
+                self.former.note(name, FORMER_MAX);
             }
             if !left.contains(name) && is_name(name) {
                 let join = message::Join { time, node: name };
@@ -191,7 +188,7 @@ impl Layer {
             }
             return;
         }
-        let effect = self.members.leave_by_state(name, time, now);
+        let effect = self.members.merge_leave(name, time, now);
         self.left(name, effect, actions);
     }
 
@@ -238,19 +235,12 @@ impl Layer {
         prune: bool,
         actions: &mut Actions,
     ) -> Result<(), SerfError> {
-        if self.is_leaving() {
-            return Err(SerfError::Leaving);
-        }
-        let Some(record) = self.members.get(node) else {
+        self.ensure_staying()?;
+        if self.members.get(node).is_none() {
             return Err(SerfError::Unknown(node.to_owned()));
-        };
-        let name = record.name.clone();
+        }
         let time = self.clock.take();
-        let leave = message::Leave {
-            time,
-            node: &name,
-            prune,
-        };
+        let leave = message::Leave { time, node, prune };
         if self.leave_intent(now, leave, actions) {
             self.spread(None, &Message::Leave(leave));
         }
@@ -302,23 +292,19 @@ impl Layer {
 
     /// Forgets a member, here and below.
     pub(super) fn erase(&mut self, name: &str, actions: &mut Actions) {
-        let Some(record) = self.members.remove(name) else {
-            return;
-        };
-        self.erased(&record.name, actions);
-        let notice = Notice::Member(Change::Reaped, record.member());
-        actions.notices.push(notice);
+        if let Some(record) = self.members.remove(name) {
+            self.erased(&record, actions);
+        }
     }
 
-    fn note_former(&mut self, name: &str) {
+    fn erased(&mut self, record: &Record, actions: &mut Actions) {
+        let name = &record.name;
         self.former.note(name, FORMER_MAX);
-    }
-
-    fn erased(&mut self, name: &Name, actions: &mut Actions) {
-        self.note_former(name);
         self.locator.forget(name);
         self.forgotten.push(name.clone());
         self.remember(Memory::NotAlive(name.clone()), actions);
+        let notice = Notice::Member(Change::Reaped, record.member());
+        actions.notices.push(notice);
     }
 
     fn prune(&mut self, now: Time, name: &str, actions: &mut Actions) {
@@ -340,7 +326,7 @@ impl Layer {
         }
     }
 
-    fn tell(&mut self, change: Change, name: &str, actions: &mut Actions) {
+    pub(super) fn tell(&mut self, change: Change, name: &str, actions: &mut Actions) {
         if let Some(record) = self.members.get(name) {
             let notice = Notice::Member(change, record.member());
             actions.notices.push(notice);
@@ -357,8 +343,4 @@ impl Layer {
             self.intent_queue.push(key, packet.into());
         }
     }
-}
-
-fn is_name(name: &str) -> bool {
-    (1..=NAME_OCTETS_MAX).contains(&name.len())
 }

@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 
 use super::LamportTime;
-use crate::gossip::wire::{self, NAME_OCTETS_MAX};
+use crate::gossip::wire::{self, is_name};
 use crate::msgpack::{ReadError, Reader, Writer, read_map};
 
 /// Type octet that memberlist puts before every message of this layer.
@@ -159,10 +159,8 @@ impl<'a> Message<'a> {
 
 /// A name that can be one of a node.
 fn node_name(name: &str) -> Result<&str, MessageError> {
-    match name.len() {
-        1..=NAME_OCTETS_MAX => Ok(name),
-        _ => Err(MessageError::Field("node name")),
-    }
+    let name = is_name(name).then_some(name);
+    name.ok_or(MessageError::Field("node name"))
 }
 
 fn socket_address(octets: &[u8], port: u16) -> Result<SocketAddr, MessageError> {

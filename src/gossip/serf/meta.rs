@@ -3,13 +3,11 @@
 use std::time::Duration;
 
 use super::Tags;
+use crate::gossip::wire::META_OCTETS_MAX;
 use crate::msgpack::{ReadError, Reader, Writer};
 
 /// Octet before the map. What begins otherwise is the one tag `role` of very old peers.
 const MAP: u8 = 0xff;
-
-/// Octets that tags may take.
-pub const META_OCTETS_MAX: usize = 512;
 
 /// Reads what a node says of itself; nothing at all is no tags.
 ///

@@ -174,9 +174,7 @@ impl Serf {
     }
 
     fn set_tags(&mut self, now: Time, tags: &Tags, actions: &mut Actions) -> Result<(), SerfError> {
-        if self.layer.is_leaving() {
-            return Err(SerfError::Leaving);
-        }
+        self.layer.ensure_staying()?;
         let meta = encode_tags(tags)?;
         self.below(now, swim::Input::Update { meta }, actions)?;
         self.layer.updated(self.swim.own(), actions);

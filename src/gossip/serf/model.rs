@@ -1,5 +1,6 @@
 //! What goes into the layer and what comes out of it.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -143,7 +144,7 @@ pub struct Own {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SavedState {
     /// Members that were alive, with their addresses.
-    pub alive: Vec<(Name, SocketAddr)>,
+    pub alive: BTreeMap<Name, SocketAddr>,
     /// The clock of members.
     pub clock: LamportTime,
     /// The clock of events; older ones are not told again.

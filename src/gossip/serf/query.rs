@@ -155,7 +155,7 @@ struct Question {
 
 /// Queries of this node that wait for answers.
 #[derive(Debug, Default)]
-pub(super) struct OwnQueries(BTreeMap<(LamportTime, u32), Question>);
+pub(super) struct OwnQueries(BTreeMap<QueryId, Question>);
 
 impl OwnQueries {
     /// Whether one more may be asked.
@@ -169,7 +169,7 @@ impl OwnQueries {
             acknowledged: BTreeSet::new(),
             answered: BTreeSet::new(),
         };
-        self.0.insert((query.time, query.id), question);
+        self.0.insert(query, question);
     }
 
     /// Takes an answer (or acknowledgement): whether it is the first of `from`, in time, and one
@@ -182,7 +182,7 @@ impl OwnQueries {
         now: Time,
         names_max: usize,
     ) -> bool {
-        let Some(question) = self.0.get_mut(&(query.time, query.id)) else {
+        let Some(question) = self.0.get_mut(&query) else {
             return false;
         };
         let names = if acknowledgement {
@@ -200,10 +200,8 @@ impl OwnQueries {
 
     /// One whose time is over.
     pub(super) fn take_over(&mut self, now: Time) -> Option<QueryId> {
-        let over = |(_, question): &(&(LamportTime, u32), &Question)| question.deadline <= now;
-        let (time, id) = self.0.iter().find(over).map(|(query, _)| *query)?;
-        self.0.remove(&(time, id));
-        Some(QueryId { time, id })
+        let (&query, _) = self.0.iter().find(|(_, it)| it.deadline <= now)?;
+        self.0.remove(&query).map(|_| query)
     }
 }
 

@@ -10,7 +10,7 @@ use super::internal::{self, CONFLICT, PING};
 use super::layer::Layer;
 use super::message::{self, FLAG_ACKNOWLEDGE, FLAG_NO_BROADCAST, Message, USER};
 use super::query::{self, ASKED_MAX, Asker};
-use super::{KeyAnswer, KeyOperation, LamportTime, Notice, Query, QueryId, SerfError, UserEvent};
+use super::{KeyAnswer, LamportTime, Notice, Query, QueryId, SerfError, UserEvent};
 use crate::gossip::actions::{Actions, Time};
 use crate::gossip::swim::Name;
 use crate::types::MemberStatus;
@@ -38,53 +38,26 @@ impl Layer {
                 return;
             }
         };
-        match message {
-            Message::Leave(leave) => {
-                if self.leave_intent(now, leave, actions) {
-                    self.pass_on(octets, |layer| &mut layer.intent_queue);
-                }
-            }
-            Message::Join(join) => {
-                if self.join_intent(now, join) {
-                    self.pass_on(octets, |layer| &mut layer.intent_queue);
-                }
-            }
-            Message::Event(event) => {
-                if self.user_event(event, actions) {
-                    self.pass_on(octets, |layer| &mut layer.event_queue);
-                }
-            }
-            Message::Query(query) => {
-                if self.heard_query(now, &query, actions) && query.flags & FLAG_NO_BROADCAST == 0 {
-                    self.pass_on(octets, |layer| &mut layer.query_queue);
-                }
-            }
-            Message::Answer(answer) => self.answered(now, &answer, actions),
-            Message::Relay(relay) => self.relay(&relay, actions),
-        }
-    }
-
-    fn pass_on(
-        &mut self,
-        octets: &[u8],
-        queue: impl FnOnce(&mut Self) -> &mut crate::gossip::swim::Broadcasts,
-    ) {
-        let mut packet = Vec::with_capacity(1 + octets.len());
-        packet.push(USER);
-        packet.extend_from_slice(octets);
-        if self.fits_packet(&packet) {
-            queue(self).push(None, packet.into());
+        let (is_news, queue) = match message {
+            Message::Leave(it) => (self.leave_intent(now, it, actions), &mut self.intent_queue),
+            Message::Join(it) => (self.join_intent(now, it), &mut self.intent_queue),
+            Message::Event(it) => (self.user_event(it, actions), &mut self.event_queue),
+            Message::Query(it) => (
+                self.heard_query(now, &it, actions) && it.flags & FLAG_NO_BROADCAST == 0,
+                &mut self.query_queue,
+            ),
+            Message::Answer(answer) => return self.answered(now, &answer, actions),
+            Message::Relay(relay) => return self.relay(&relay, actions),
+        };
+        // Passes news on, if it can fit a packet together with its type octet.
+        if is_news && octets.len() < self.broadcast_octets_max {
+            queue.push(None, [&[USER], octets].concat().into());
         }
     }
 
     /// Takes an event: whether it is news.
     pub(super) fn user_event(&mut self, event: message::Event<'_>, actions: &mut Actions) -> bool {
-        let message::Event {
-            time,
-            name,
-            payload,
-            coalesce,
-        } = event;
+        let (time, name, payload) = (event.time, event.name, event.payload);
         if !self.event_clock.witness(time)
             || !self.events.take(self.event_clock, time, name, payload)
         {
@@ -95,7 +68,7 @@ impl Layer {
             time,
             name: name.to_owned(),
             payload: payload.to_vec(),
-            coalesce,
+            coalesce: event.coalesce,
         }));
         true
     }
@@ -108,9 +81,7 @@ impl Layer {
         coalesce: bool,
         actions: &mut Actions,
     ) -> Result<LamportTime, SerfError> {
-        if self.is_leaving() {
-            return Err(SerfError::Leaving);
-        }
+        self.ensure_staying()?;
         let limit = self.config.event_octets_max;
         if name.len() + payload.len() > limit {
             return Err(SerfError::Event("before"));
@@ -128,7 +99,7 @@ impl Layer {
             return Err(SerfError::Event("after"));
         }
         self.user_event(event, actions);
-        if self.fits_packet(&packet) {
+        if packet.len() <= self.broadcast_octets_max {
             self.event_queue.push(None, packet.into());
         }
         Ok(time)
@@ -141,13 +112,11 @@ impl Layer {
         query: &Query,
         actions: &mut Actions,
     ) -> Result<QueryId, SerfError> {
-        if self.is_leaving() {
-            return Err(SerfError::Leaving);
-        }
+        self.ensure_staying()?;
         if !self.asked.has_room() {
             return Err(SerfError::Queries { limit: ASKED_MAX });
         }
-        let filter = query::nodes_filter(&query.nodes);
+        let filter = (!query.nodes.is_empty()).then(|| query::nodes_filter(&query.nodes));
         let timeout = query.timeout.unwrap_or_else(|| {
             let alive = self.members.count(MemberStatus::Alive);
             query::default_timeout(self.gossip_interval, alive)
@@ -162,16 +131,8 @@ impl Layer {
             id: self.random.random(),
             address,
             source: &own,
-            filters: if query.nodes.is_empty() {
-                Vec::new()
-            } else {
-                vec![&filter]
-            },
-            flags: if query.acknowledge {
-                FLAG_ACKNOWLEDGE
-            } else {
-                0
-            },
+            filters: filter.as_deref().into_iter().collect(),
+            flags: u32::from(query.acknowledge) * FLAG_ACKNOWLEDGE,
             relay_factor: query.relay_factor,
             timeout_nanoseconds: timeout.as_nanos().try_into().unwrap_or(u64::MAX),
             name: &query.name,
@@ -242,27 +203,18 @@ impl Layer {
                 }
             }
             name => match internal::key_operation(name, query.payload) {
-                Ok(Some(operation)) => self.ask_keys(id, asker, operation, actions),
+                Ok(Some(operation)) => {
+                    actions.notices.push(Notice::Keys {
+                        by: asker.name.clone(),
+                        query: id,
+                        operation,
+                    });
+                    self.pending.push(id, asker);
+                }
                 Ok(None) => {}
                 Err(cause) => tracing::trace!(query = name, "query is left out: {cause}"),
             },
         }
-    }
-
-    fn ask_keys(
-        &mut self,
-        query: QueryId,
-        asker: Asker,
-        operation: KeyOperation,
-        actions: &mut Actions,
-    ) {
-        let by = asker.name.clone();
-        self.pending.push(query, asker);
-        actions.notices.push(Notice::Keys {
-            by,
-            query,
-            operation,
-        });
     }
 
     /// Sends what became of a key query to who asked, if that is of use still.

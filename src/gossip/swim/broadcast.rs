@@ -51,13 +51,12 @@ impl Broadcasts {
         place.is_some_and(|place| self.waiting.remove(&place).is_some())
     }
 
-    /// Offers broadcasts to `room` in order, each with `overhead` further octets. What was taken
-    /// counts as sent once more, and is dropped once that was `transmits_max` times; `dropped` is
-    /// then told its key.
+    /// Offers broadcasts to `room` in order. Each that is taken counts as sent once more, and is
+    /// dropped after `transmits_max` times; `dropped` then gets its key.
     pub fn fill(
         &mut self,
         room: &mut Room<'_>,
-        overhead: usize,
+
         transmits_max: u32,
         mut dropped: impl FnMut(Option<&Name>),
     ) {
@@ -65,7 +64,7 @@ impl Broadcasts {
         let mut again = Vec::new();
         let mut from = (0, Reverse(usize::MAX), Reverse(u64::MAX));
         loop {
-            let fits = room.fits(overhead);
+            let fits = room.fits();
             if fits == 0 {
                 break;
             }
@@ -82,7 +81,7 @@ impl Broadcasts {
             let Some(broadcast) = self.waiting.remove(&place) else {
                 break;
             };
-            room.offer(&broadcast.message, overhead);
+            room.offer(&broadcast.message);
             again.push((place, broadcast));
         }
         for ((sent, length, age), broadcast) in again {
@@ -140,7 +139,7 @@ mod tests {
     fn packet(queue: &mut Broadcasts, octets: usize, limit: u32) -> (Vec<String>, Vec<Name>) {
         let (mut taken, mut lengths, mut dropped) = (Vec::new(), Vec::new(), Vec::new());
         let mut room = Room::new(octets, 0, &mut taken, &mut lengths);
-        queue.fill(&mut room, 2, limit, |key| dropped.extend(key.cloned()));
+        queue.fill(&mut room, limit, |key| dropped.extend(key.cloned()));
         let mut rest = taken.as_slice();
         let mut messages = Vec::new();
         for length in lengths {

@@ -15,7 +15,7 @@ use super::gossip::Receiver;
 use super::members::{OWN, Record, Slot};
 use super::{Event, Name, Node, Swim};
 use crate::gossip::actions::{Request, Time};
-use crate::gossip::wire::{Accusation, Alive, Message, Ping, Source};
+use crate::gossip::wire::{Accusation, Message};
 
 /// Claims that are kept at a time; further ones must be made again later.
 const CLAIMS_MAX: usize = 256;
@@ -161,13 +161,11 @@ impl Swim {
             return;
         };
         let (name, address) = (record.node.name.clone(), record.node.address);
-        let sequence = self.probes.next_sequence();
-        let until = self.silent_at(turn.now);
+        let (sequence, until) = self.ask(turn, &name, address);
         if let Some(claim) = self.claims.all.get_mut(key) {
             claim.asked = turn.now;
             claim.waiting = Some((sequence, until));
         }
-        self.ask(turn, (&name, address), sequence, until);
     }
 
     /// Asks a node that is known whether it is still there: another one has its id.
@@ -180,9 +178,7 @@ impl Swim {
             return;
         }
         let (name, address) = (record.node.name.clone(), record.node.address);
-        let sequence = self.probes.next_sequence();
-        let until = self.silent_at(turn.now);
-        self.ask(turn, (&name, address), sequence, until);
+        let (sequence, until) = self.ask(turn, &name, address);
         let challenge = Challenge {
             name,
             sequence,
@@ -191,36 +187,20 @@ impl Swim {
         self.claims.challenges.push(challenge);
     }
 
-    /// When a node that is asked now has been silent for long enough.
-    fn silent_at(&self, now: Time) -> Time {
-        now + SILENCE.max(self.config.probe_timeout * 2)
-    }
-
-    /// Pings a node over a packet and over a stream.
-    fn ask(
-        &mut self,
-        turn: &mut Turn<'_>,
-        (name, address): (&Name, SocketAddr),
-        sequence: u32,
-        until: Time,
-    ) {
+    /// Pings a node over a packet and over a stream. Returns the sequence of the ping, and when the
+    /// node has been silent for long enough.
+    fn ask(&mut self, turn: &mut Turn<'_>, name: &Name, address: SocketAddr) -> (u32, Time) {
+        let sequence = self.probes.next_sequence();
+        let deadline = turn.now + SILENCE.max(self.config.probe_timeout * 2);
         turn.actions.requests.push(Request::Ping {
             to: address,
             node: name.clone(),
             sequence,
-            deadline: until,
+            deadline,
         });
         let own = self.own().clone();
-        let ping = Message::Ping(Ping {
-            sequence,
-            node: name,
-            source: Some(Source {
-                address: own.address,
-                node: &own.name,
-            }),
-        });
-        let member = true;
-        self.send(turn, Receiver { address, member }, &ping);
+        self.send(turn, Receiver::member(address), &own.ping(name, sequence));
+        (sequence, deadline)
     }
 
     /// A ping was answered that was none of a probe: if it was one because of a claim, the newcomer
@@ -256,7 +236,7 @@ impl Swim {
             (claim.node.address, &known.node, known.incarnation),
         ] {
             let member = false;
-            let alive = Message::Alive(describe(node, incarnation));
+            let alive = Message::Alive(node.alive(incarnation));
             self.send(turn, Receiver { address, member }, &alive);
         }
     }
@@ -266,14 +246,14 @@ impl Swim {
         if let Some(key) = self.claims.find(sequence) {
             self.hand_over(turn, &key);
         } else if let Some(name) = self.claims.end_challenge(sequence) {
-            self.declare_dead(turn, &name);
+            self.challenge_failed(turn, &name);
         }
     }
 
-    /// Tells all that a node is dead. If it is not, it says so.
-    fn declare_dead(&mut self, turn: &mut Turn<'_>, name: &Name) {
+    /// Declares a challenged node dead.
+    fn challenge_failed(&mut self, turn: &mut Turn<'_>, name: &Name) {
         if let Some(slot) = self.members.find(name) {
-            self.suspicion_ended(turn, slot);
+            self.declare_dead(turn, slot);
         }
     }
 
@@ -291,7 +271,7 @@ impl Swim {
         {
             let name = challenge.name.clone();
             self.claims.challenges.remove(0);
-            self.declare_dead(turn, &name);
+            self.challenge_failed(turn, &name);
         }
     }
 
@@ -366,29 +346,18 @@ impl Swim {
             node.name,
             node.address
         );
-        self.accept_alive(turn, slot, node.clone(), &describe(node, incarnation));
+        self.accept_alive(turn, slot, node.clone(), &node.alive(incarnation));
         if incarnation > accused {
             return;
         }
         // What others still say of the old node must not count against the new one: it is accused, and
         // answers with an incarnation above that.
         let own = self.own().name.clone();
-        let (address, member) = (node.address, true);
         let suspect = Message::Suspect(Accusation {
             incarnation: accused,
             node: &node.name,
             from: &own,
         });
-        self.send(turn, Receiver { address, member }, &suspect);
-    }
-}
-
-fn describe(node: &Node, incarnation: u32) -> Alive<'_> {
-    Alive {
-        incarnation,
-        node: &node.name,
-        address: node.address,
-        meta: &node.meta,
-        versions: node.versions,
+        self.send(turn, Receiver::member(node.address), &suspect);
     }
 }

@@ -74,20 +74,6 @@ impl Config {
         }
     }
 
-    /// On one machine.
-    pub fn local() -> Self {
-        Self {
-            stream_deadline: Duration::from_secs(1),
-            indirect_checks: 1,
-            retransmit_multiplier: 2,
-            suspicion_multiplier: 3,
-            push_pull_interval: Duration::from_secs(15),
-            probe_timeout: Duration::from_millis(200),
-            gossip_interval: Duration::from_millis(100),
-            gossip_to_the_dead: Duration::from_secs(15),
-            ..Self::lan()
-        }
-    }
     /// Times that a broadcast is sent in a pool of `nodes`, dead ones that are known included.
     pub fn transmits_max(&self, nodes: usize) -> u32 {
         let count = nodes.saturating_add(1).max(2);

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::delegate::Turn;
 use super::members::{Record, Slot};
-use super::room::{PART_OCTETS, write_payload};
+use super::room::write_payload;
 use super::{LeavePhase, Room, State, Swim};
 use crate::gossip::actions::Time;
 use crate::gossip::wire::{Message, Versions};
@@ -18,17 +18,21 @@ pub(super) struct Receiver {
     pub(super) member: bool,
 }
 
+impl Receiver {
+    pub(super) fn member(address: SocketAddr) -> Self {
+        let member = true;
+        Self { address, member }
+    }
+}
+
 impl Swim {
     /// Sends a message, and with it what fits.
     pub(super) fn send(&mut self, turn: &mut Turn<'_>, to: Receiver, message: &Message<'_>) {
-        self.buffers.message.clear();
-        message.encode(&mut self.buffers.message);
-        self.buffers.lengths.clear();
-        self.buffers.riding.clear();
+        self.buffers.begin(message);
         if to.member {
             self.collect(turn, self.buffers.message.len());
         }
-        self.emit(turn, to.address, false, &[]);
+        self.emit(turn, to.address, false);
     }
 
     /// Sends a message and a second one, and nothing else, to a node.
@@ -43,13 +47,11 @@ impl Swim {
             return;
         };
         let (to, checksum) = (record.node.address, takes_checksums(record));
-        self.buffers.message.clear();
-        message.encode(&mut self.buffers.message);
-        let mut octets = Vec::new();
-        second.encode(&mut octets);
-        self.buffers.lengths.clear();
-        self.buffers.riding.clear();
-        self.emit(turn, to, checksum, &octets);
+        self.buffers.begin(message);
+        second.encode(&mut self.buffers.riding);
+        let length = u16::try_from(self.buffers.riding.len());
+        self.buffers.lengths.extend(length);
+        self.emit(turn, to, checksum);
     }
 
     /// A round of gossip: some nodes, drawn anew each time, get a packet of what there is to tell.
@@ -57,15 +59,7 @@ impl Swim {
         if self.leaving == LeavePhase::Telling && !self.members.has_live_others() {
             self.leave_told(turn, true);
         }
-        let Self {
-            members,
-            buffers,
-            random,
-            config,
-            ..
-        } = self;
-        let draw = (config.gossip_nodes, turn.now, config.gossip_to_the_dead);
-        members.choose(random, draw, &mut buffers.chosen, |_, _| true);
+        self.choose(turn.now, self.config.gossip_nodes, |_, _| true);
         for place in 0..self.buffers.chosen.len() {
             self.collect(turn, 0);
             if self.buffers.lengths.is_empty() {
@@ -77,23 +71,22 @@ impl Swim {
             };
             let (to, checksum) = (record.node.address, takes_checksums(record));
             self.buffers.message.clear();
-            self.emit(turn, to, checksum, &[]);
+            self.emit(turn, to, checksum);
         }
     }
 
     /// Draws up to `count` nodes that are alive, but not `except`.
     pub(super) fn choose_alive(&mut self, now: Time, count: usize, except: Option<Slot>) {
-        let Self {
-            members,
-            buffers,
-            random,
-            config,
-            ..
-        } = self;
-        let draw = (count, now, config.gossip_to_the_dead);
-        members.choose(random, draw, &mut buffers.chosen, |slot, record| {
+        self.choose(now, count, |slot, record| {
             record.state() == State::Alive && Some(slot) != except
         });
+    }
+
+    /// Draws up to `count` nodes that suit into `buffers.chosen`.
+    fn choose(&mut self, now: Time, count: usize, suits: impl Fn(Slot, &Record) -> bool) {
+        let draw = (count, now, self.config.gossip_to_the_dead);
+        let chosen = &mut self.buffers.chosen;
+        self.members.choose(&mut self.random, draw, chosen, suits);
     }
 
     /// An address as it is meant: old peers say port 0 where they mean the pool's own port. `None`
@@ -113,35 +106,24 @@ impl Swim {
     /// Collects what rides along with a message of `taken` octets (0 for none).
     fn collect(&mut self, turn: &mut Turn<'_>, taken: usize) {
         let transmits_max = self.transmits_max();
-        let Self {
-            config,
-            members,
-            queue,
-            buffers,
-            ..
-        } = self;
         let mut room = Room::new(
-            config.packet_octets_max,
+            self.config.packet_octets_max,
             taken,
-            &mut buffers.riding,
-            &mut buffers.lengths,
+            &mut self.buffers.riding,
+            &mut self.buffers.lengths,
         );
-        let own = &members.own().node.name;
+        let own = &self.members.own().node.name;
         let mut own_told = false;
-        queue.fill(&mut room, PART_OCTETS, transmits_max, |key| {
+        self.queue.fill(&mut room, transmits_max, |key| {
             own_told |= key == Some(own);
         });
         turn.delegate.ride_along(&mut room, transmits_max);
         self.leave_told(turn, own_told);
     }
 
-    /// Emits the packet that the buffers hold, with `second` behind its first message.
-    fn emit(&mut self, turn: &mut Turn<'_>, to: SocketAddr, checksum: bool, second: &[u8]) {
-        let buffers = &mut self.buffers;
-        if let (false, Ok(length)) = (second.is_empty(), u16::try_from(second.len())) {
-            buffers.riding.extend_from_slice(second);
-            buffers.lengths.push(length);
-        }
+    /// Emits the packet that the buffers hold.
+    fn emit(&mut self, turn: &mut Turn<'_>, to: SocketAddr, checksum: bool) {
+        let buffers = &self.buffers;
         turn.actions.send(to, checksum, |out| {
             write_payload(out, &buffers.message, &buffers.riding, &buffers.lengths);
         });

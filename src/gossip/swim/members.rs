@@ -74,7 +74,7 @@ impl Record {
 /// **Invariant**: `gone` holds exactly the dead and left ones but this node, `suspicions` exactly
 /// the suspects; `targets` holds all others that are live, and of the dead those that were not met
 /// there since they became too old.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Members {
     records: Vec<Option<Record>>,
     free: Vec<Slot>,
@@ -98,14 +98,7 @@ impl Members {
         own.incarnation = 1;
         let mut members = Self {
             records: vec![Some(own)],
-            free: Vec::new(),
-            by_name: HashTable::new(),
-            hasher: RandomState::new(),
-            targets: Vec::new(),
-            ring: Vec::new(),
-            cursor: 0,
-            gone: BTreeSet::new(),
-            suspicions: BTreeSet::new(),
+            ..Self::default()
         };
         members.index(OWN);
         members

@@ -80,7 +80,10 @@ impl Swim {
         tracing::trace!(%from, nodes = remote.nodes.len(), "state exchanged");
         let own = self.own().name.clone();
         if let Some(node) = remote.nodes.iter().find(|node| *node.name == *own) {
-            let there = matches!(state(node.state), Some(State::Alive | State::Suspect));
+            let there = matches!(
+                State::from_repr(node.state),
+                Some(State::Alive | State::Suspect)
+            );
             self.displaced = there && self.complete(node.address) != Some(self.own().address);
         }
         for node in &remote.nodes {
@@ -89,7 +92,7 @@ impl Swim {
                 node: node.name,
                 from,
             };
-            match state(node.state) {
+            match State::from_repr(node.state) {
                 Some(State::Alive) => self.alive(turn, &claim(node)),
                 Some(State::Left) => self.dead(turn, &accusation(node.name)),
                 // Somebody whom the other side takes for dead may live: it is given the time to
@@ -99,12 +102,8 @@ impl Swim {
             }
         }
         if !remote.user_state.is_empty() {
-            let Turn {
-                now,
-                delegate,
-                actions,
-            } = turn;
-            delegate.merge_state(*now, remote.join, remote.user_state, actions);
+            let delegate = &mut *turn.delegate;
+            delegate.merge_state(turn.now, remote.join, remote.user_state, turn.actions);
         }
         Ok(())
     }
@@ -151,7 +150,7 @@ impl Swim {
         let theirs = remote
             .iter()
             .filter(|node| node.versions.0 != [0; 6])
-            .map(|node| (node.name, state(node.state), node.versions));
+            .map(|node| (node.name, State::from_repr(node.state), node.versions));
         let ours = (self.nodes()).map(|(node, state)| (&*node.name, Some(state), node.versions));
         let (mut least, mut greatest) = ([0; 2], [u8::MAX; 2]);
         let all: Vec<_> = theirs.chain(ours).collect();
@@ -185,19 +184,8 @@ impl Swim {
             meta: node.meta.into(),
             versions: node.versions,
         };
-        Some((candidate, state(node.state)?))
+        Some((candidate, State::from_repr(node.state)?))
     }
-}
-
-/// The state that a number stands for.
-fn state(number: u8) -> Option<State> {
-    Some(match number {
-        0 => State::Alive,
-        1 => State::Suspect,
-        2 => State::Dead,
-        3 => State::Left,
-        _ => return None,
-    })
 }
 
 /// What the other side says of a node that it takes for alive.

@@ -39,21 +39,19 @@ pub use super::notice::Verdict;
 pub use broadcast::Broadcasts;
 pub use config::Config;
 pub use delegate::{Delegate, Event};
+pub(crate) use room::PART_OCTETS;
 pub use room::Room;
 pub use suspicion::Bounds;
 pub use witness::WitnessInput;
 
 use super::actions::{Actions, Time};
 use super::admission::Refusal;
-use super::wire::{Message, PushPull, Versions};
+use super::wire::{Alive, META_OCTETS_MAX, Message, Ping, PushPull, Source, Versions};
 use claims::Claims;
 use delegate::Turn;
 use members::{Members, Slot};
 use probe::Probes;
 use witness::WitnessState;
-
-/// Octets of a node's meta at most.
-pub const META_OCTETS_MAX: usize = 512;
 
 /// What is known of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,6 +64,34 @@ pub struct Node {
     pub meta: Arc<[u8]>,
     /// What it speaks.
     pub versions: Versions,
+}
+
+impl Node {
+    /// Makes the message that says that this node lives.
+    fn alive(&self, incarnation: u32) -> Alive<'_> {
+        Alive {
+            incarnation,
+            node: &self.name,
+            address: self.address,
+            meta: &self.meta,
+            versions: self.versions,
+        }
+    }
+
+    /// Names this node as the receiver of an answer.
+    fn source(&self) -> Source<'_> {
+        let (address, node) = (self.address, &*self.name);
+        Source { address, node }
+    }
+
+    /// Makes this node's ping for `node`.
+    fn ping<'a>(&'a self, node: &'a str, sequence: u32) -> Message<'a> {
+        Message::Ping(Ping {
+            sequence,
+            node,
+            source: Some(self.source()),
+        })
+    }
 }
 
 /// Probes in which a pool with anybody in it is not silent: it answers them, and sends its own.
@@ -166,6 +192,16 @@ struct Buffers {
     lengths: Vec<u16>,
     /// Nodes drawn.
     chosen: Vec<Slot>,
+}
+
+impl Buffers {
+    /// Begins a packet with `message`.
+    fn begin(&mut self, message: &Message<'_>) {
+        self.message.clear();
+        message.encode(&mut self.message);
+        self.lengths.clear();
+        self.riding.clear();
+    }
 }
 
 /// How often something went wrong since the start.
@@ -293,20 +329,14 @@ impl Swim {
 
     /// When [`Input::Tick`] is due next.
     pub fn deadline(&self) -> Time {
-        let mut deadline = self.schedule.gossip.min(self.probes.deadline());
-        if let Some(push_pull) = self.schedule.push_pull {
-            deadline = deadline.min(push_pull);
-        }
-        if let Some((end, _)) = self.members.next_suspicion() {
-            deadline = deadline.min(end);
-        }
-        if let Some(silent) = self.claims.deadline() {
-            deadline = deadline.min(silent);
-        }
-        if let Some(beat) = self.witnessing.deadline() {
-            deadline = deadline.min(beat);
-        }
-        deadline
+        let regular = self.schedule.gossip.min(self.probes.deadline());
+        let others = [
+            self.schedule.push_pull,
+            self.members.next_suspicion().map(|(end, _)| end),
+            self.claims.deadline(),
+            self.witnessing.next_beat,
+        ];
+        others.into_iter().flatten().fold(regular, Time::min)
     }
 
     /// This node.
@@ -371,11 +401,6 @@ impl Swim {
         self.score
     }
 
-    /// Broadcasts that are waiting to be sent.
-    pub fn queued(&self) -> usize {
-        self.queue.len()
-    }
-
     /// Times that a broadcast is sent in a pool as large as this one.
     pub fn transmits_max(&self) -> u32 {
         self.config.transmits_max(self.len())
@@ -412,7 +437,7 @@ impl Swim {
             if end > turn.now {
                 break;
             }
-            self.suspicion_ended(turn, slot);
+            self.declare_dead(turn, slot);
         }
         if self.schedule.gossip <= turn.now {
             self.schedule.gossip =

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use super::delegate::Turn;
 use super::gossip::{Receiver, greatest_version};
-use super::members::Slot;
 use super::{Event, Name, State, Swim};
 use crate::gossip::actions::{Request, Time};
 use crate::gossip::wire::{Accusation, Ack, IndirectPing, Message, Ping, Source};
@@ -123,6 +122,11 @@ impl Probes {
         self.asked.len()
     }
 
+    /// Ends the running probe, if its ping has this sequence.
+    fn finish(&mut self, sequence: u32) -> Option<Probe> {
+        self.running.take_if(|probe| probe.sequence == sequence)
+    }
+
     pub(super) fn next_sequence(&mut self) -> u32 {
         self.sequence = self.sequence.wrapping_add(1);
         self.sequence
@@ -186,25 +190,9 @@ impl Swim {
             nacks: 0,
         });
         let own = self.own().clone();
-        let ping = Message::Ping(Ping {
-            sequence,
-            node: &node.name,
-            source: Some(Source {
-                address: own.address,
-                node: &own.name,
-            }),
-        });
+        let ping = own.ping(&node.name, sequence);
         if state == State::Alive {
-            let address = node.address;
-            self.send(
-                turn,
-                Receiver {
-                    address,
-                    member: true,
-                },
-                &ping,
-            );
-            return;
+            return self.send(turn, Receiver::member(node.address), &ping);
         }
         // A suspect hears at once of what it is suspected, and can refute.
         let suspect = Message::Suspect(Accusation {
@@ -249,13 +237,9 @@ impl Swim {
                 target,
                 node: &name,
                 nack,
-                source: Some(Source {
-                    address: own.address,
-                    node: &own.name,
-                }),
+                source: Some(own.source()),
             });
-            let member = true;
-            self.send(turn, Receiver { address, member }, &ask);
+            self.send(turn, Receiver::member(address), &ask);
         }
         self.inquire(turn.now, &name);
         if let Some(probe) = &mut self.probes.running {
@@ -290,10 +274,7 @@ impl Swim {
 
     /// A ping was answered: that of the probe, or one on behalf of another.
     pub(super) fn acked(&mut self, turn: &mut Turn<'_>, ack: &Ack<'_>) {
-        let running = self
-            .probes
-            .running
-            .take_if(|probe| probe.sequence == ack.sequence);
+        let running = self.probes.finish(ack.sequence);
         let late = (self.probes.streamed).take_if(|(_, sequence)| *sequence == ack.sequence);
         let name = running.as_ref().map(|probe| &probe.name);
         if let Some(name) = name.or(late.as_ref().map(|(name, _)| name)) {
@@ -321,11 +302,7 @@ impl Swim {
 
     /// A ping over a stream was answered.
     pub(super) fn stream_acked(&mut self, turn: &mut Turn<'_>, sequence: u32) {
-        let running = self
-            .probes
-            .running
-            .take_if(|probe| probe.sequence == sequence);
-        if let Some(probe) = running {
+        if let Some(probe) = self.probes.finish(sequence) {
             self.score = self.score.saturating_sub(1);
             let count = self.count_streams(&probe.name, |count| count.saturating_add(1));
             if count == STREAMS_TOLD {
@@ -356,11 +333,7 @@ impl Swim {
     /// the same time as any suspect to say so. That the host has answered shows that the fault is
     /// not here.
     pub(super) fn stream_refused(&mut self, turn: &mut Turn<'_>, sequence: u32) {
-        let running = self
-            .probes
-            .running
-            .take_if(|probe| probe.sequence == sequence);
-        if let Some(probe) = running {
+        if let Some(probe) = self.probes.finish(sequence) {
             self.troubles.probes_failed += 1;
             self.suspect_probed(turn, &probe.name);
         } else {
@@ -405,14 +378,7 @@ impl Swim {
             expires: turn.now + self.config.probe_timeout,
         });
         let own = self.own().clone();
-        let ping = Message::Ping(Ping {
-            sequence,
-            node: ask.node,
-            source: Some(Source {
-                address: own.address,
-                node: &own.name,
-            }),
-        });
+        let ping = own.ping(ask.node, sequence);
         // Only a probe names its source. A witness's many requests get no broadcasts, and start no
         // inquiry: witnesses would ask each other for ever.
         let member = answer_to.member && self.is_at(ask.node, address);
@@ -437,10 +403,7 @@ impl Swim {
 
     /// Whether a member of this name is at this address.
     fn is_at(&self, name: &str, address: SocketAddr) -> bool {
-        let known = self
-            .members
-            .find(name)
-            .and_then(|slot: Slot| self.members.get(slot));
-        known.is_some_and(|record| record.node.address == address)
+        let known = self.members.by_name(name);
+        known.is_some_and(|(_, record)| record.node.address == address)
     }
 }

@@ -1,16 +1,12 @@
 //! Room in a packet, and the packets that hold more than one message.
 
-/// Messages in one packet at most: the count has one octet.
-const PARTS_MAX: usize = 255;
+use crate::gossip::wire::{COMPOUND, PARTS_MAX};
 
 /// Octets that a compound takes besides its messages: type and count.
 const COMPOUND_OCTETS: usize = 2;
 
 /// Octets that each message in a compound takes besides itself: its length.
-pub(super) const PART_OCTETS: usize = 2;
-
-/// Type octet of a compound.
-const COMPOUND: u8 = 7;
+pub(crate) const PART_OCTETS: usize = 2;
 
 /// Room that is left in a packet for messages that ride along.
 #[derive(Debug)]
@@ -44,10 +40,9 @@ impl<'b> Room<'b> {
         }
     }
 
-    /// Takes `message` (with its type octet) if it and `overhead` further octets fit. Whether they
-    /// did. Whoever offers has 2 octets of overhead: the message's length in the packet.
-    pub fn offer(&mut self, message: &[u8], overhead: usize) -> bool {
-        let needed = message.len().saturating_add(overhead);
+    /// Takes `message` (with its type octet) if it fits together with its length. Whether it did.
+    pub fn offer(&mut self, message: &[u8]) -> bool {
+        let needed = message.len().saturating_add(PART_OCTETS);
         let Ok(length) = u16::try_from(message.len()) else {
             return false;
         };
@@ -61,12 +56,12 @@ impl<'b> Room<'b> {
         true
     }
 
-    /// Octets that the longest message may have that is still taken, with `overhead`.
-    pub fn fits(&self, overhead: usize) -> usize {
+    /// Octets that the longest message may have that is still taken.
+    pub fn fits(&self) -> usize {
         if self.parts_left == 0 {
             return 0;
         }
-        self.left.saturating_sub(overhead)
+        self.left.saturating_sub(PART_OCTETS)
     }
 }
 
@@ -94,7 +89,7 @@ mod tests {
     fn filled(octets_max: usize, first: &[u8], message: &[u8]) -> (usize, Vec<u8>) {
         let (mut octets, mut lengths) = (Vec::new(), Vec::new());
         let mut room = Room::new(octets_max, first.len(), &mut octets, &mut lengths);
-        while room.offer(message, PART_OCTETS) {}
+        while room.offer(message) {}
         let mut out = Vec::new();
         write_payload(&mut out, first, &octets, &lengths);
         (lengths.len(), out)

@@ -6,11 +6,9 @@ use std::sync::Arc;
 use super::delegate::Turn;
 use super::members::{OWN, Record, Slot};
 use super::suspicion::Suspicion;
-use super::{
-    Bounds, Broadcasts, Event, InputError, LeavePhase, META_OCTETS_MAX, Node, State, Swim,
-};
+use super::{Bounds, Event, InputError, LeavePhase, META_OCTETS_MAX, Node, State, Swim};
 use crate::gossip::actions::Time;
-use crate::gossip::wire::{Accusation, Alive, Message, Versions};
+use crate::gossip::wire::{Accusation, Alive, Message, Versions, is_name};
 
 /// Incarnations above all that anybody may claim at will: the room that a node has to refute even
 /// the greatest claim.
@@ -23,9 +21,6 @@ const CLAIM_MAX: u32 = u32::MAX - ROOM;
 /// How far a claim in that room may be ahead of what is known. Nobody comes there without an attack,
 /// and the node itself goes on in steps of one.
 const STEP_MAX: u32 = 1_024;
-
-/// Octets of a name at most.
-const NAME_OCTETS_MAX: usize = 255;
 
 /// How unwell a node may think it is.
 const SCORE_MAX: u32 = 7;
@@ -93,7 +88,7 @@ impl Swim {
     fn usable(&self, alive: &Alive<'_>) -> Option<std::net::SocketAddr> {
         let Versions([least, greatest, ..]) = alive.versions;
         let address = self.complete(alive.address)?;
-        let valid = (1..=NAME_OCTETS_MAX).contains(&alive.node.len())
+        let valid = is_name(alive.node)
             && alive.meta.len() <= META_OCTETS_MAX
             && least != 0
             && least <= greatest;
@@ -215,8 +210,8 @@ impl Swim {
         }
     }
 
-    /// A suspect has not spoken up in time.
-    pub(super) fn suspicion_ended(&mut self, turn: &mut Turn<'_>, slot: Slot) {
+    /// Tells the pool that a node is dead, or that this node leaves. A living node refutes it.
+    pub(super) fn declare_dead(&mut self, turn: &mut Turn<'_>, slot: Slot) {
         let Some(record) = self.members.get(slot) else {
             return;
         };
@@ -238,7 +233,7 @@ impl Swim {
     ) -> Option<(Slot, &Record)> {
         let (slot, record) = self.members.by_name(accusation.node)?;
         if accusation.incarnation < record.incarnation
-            || !(1..=NAME_OCTETS_MAX).contains(&accusation.from.len())
+            || !is_name(accusation.from)
             || !self.is_plausible(now, slot, what, accusation.incarnation)
         {
             return None;
@@ -277,14 +272,7 @@ impl Swim {
             record.incarnation = incarnation;
         }
         let own = self.own().clone();
-        let alive = Alive {
-            incarnation,
-            node: &own.name,
-            address: own.address,
-            meta: &own.meta,
-            versions: own.versions,
-        };
-        self.tell(OWN, &Message::Alive(alive));
+        self.tell(OWN, &Message::Alive(own.alive(incarnation)));
     }
 
     /// This node says something else of itself.
@@ -309,13 +297,7 @@ impl Swim {
             return;
         }
         self.leaving = LeavePhase::Telling;
-        let own = self.own().name.clone();
-        let accusation = Accusation {
-            incarnation: self.members.own().incarnation,
-            node: &own,
-            from: &own,
-        };
-        self.dead(turn, &accusation);
+        self.declare_dead(turn, OWN);
         self.leave_told(turn, !self.members.has_live_others());
     }
 
@@ -332,8 +314,10 @@ impl Swim {
         let Some(record) = self.members.get(slot) else {
             return;
         };
-        let Self { queue, buffers, .. } = self;
-        push(queue, record, message, &mut buffers.message);
+        let (name, buffer) = (record.node.name.clone(), &mut self.buffers.message);
+        buffer.clear();
+        message.encode(buffer);
+        self.queue.push(Some(name), buffer.as_slice().into());
     }
 
     /// The name as it is kept already, if it is.
@@ -346,10 +330,4 @@ impl Swim {
     pub(super) fn worsen(&mut self, by: u32) {
         self.score = self.score.saturating_add(by).min(SCORE_MAX);
     }
-}
-
-fn push(queue: &mut Broadcasts, record: &Record, message: &Message<'_>, buffer: &mut Vec<u8>) {
-    buffer.clear();
-    message.encode(buffer);
-    queue.push(Some(record.node.name.clone()), buffer.as_slice().into());
 }

@@ -111,16 +111,12 @@ pub(super) struct WitnessState {
     /// In the order in which they are pinged.
     awaited: VecDeque<Target>,
     /// `None` while there is no work.
-    next_beat: Option<Time>,
+    pub(super) next_beat: Option<Time>,
     /// Beats so far; selects whose turn it is.
     beats: usize,
 }
 
 impl WitnessState {
-    pub(super) fn deadline(&self) -> Option<Time> {
-        self.next_beat
-    }
-
     /// Notes that a helper had no answer.
     pub(super) fn nacked(&mut self, sequence: u32) {
         let mut helpers = self.running.iter_mut().flat_map(|it| &mut it.helpers);

@@ -130,7 +130,8 @@ impl Agent {
 }
 
 /// What a member is to people who read tables of members.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum Role {
     /// Says that it is a server, whoever's. Whether it can be used as one, [`Server::of`] tells.
     Server,
@@ -147,15 +148,6 @@ impl Role {
             ROLE_SERVER => Self::Server,
             ROLE_CLIENT => Self::Client,
             _ => Self::Unknown,
-        }
-    }
-
-    /// `server`, `client` or `unknown`.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Server => "server",
-            Self::Client => "client",
-            Self::Unknown => "unknown",
         }
     }
 }

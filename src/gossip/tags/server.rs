@@ -1,6 +1,5 @@
 //! Reading the tags of a server.
 
-use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
 use crate::types::{Datacenter, Member, MemberStatus, NodeId};
@@ -44,7 +43,8 @@ pub struct Server {
 }
 
 /// A release, as in `1.8.7`. Releases compare by their age.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+#[display("{major}.{minor}.{patch}")]
 pub struct Build {
     /// First number.
     pub major: u32,
@@ -70,12 +70,6 @@ impl Build {
             let after = rest.find(|letter: char| !letter.is_ascii_digit())?;
             rest = rest.get(after..)?;
         }
-    }
-}
-
-impl fmt::Display for Build {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}.{}.{}", self.major, self.minor, self.patch)
     }
 }
 

@@ -261,7 +261,7 @@ fn releases_are_found_wherever_they_stand_and_compare_by_age() {
 
 #[test]
 fn roles_are_told_apart_by_their_word() {
-    let role = |role: &str| Role::of(&[("role".to_owned(), role.to_owned())].into()).as_str();
+    let role = |role: &str| <&str>::from(Role::of(&[("role".to_owned(), role.to_owned())].into()));
     assert_eq!(role("consul"), "server");
     assert_eq!(role("node"), "client");
     assert_eq!(role("web"), "unknown");

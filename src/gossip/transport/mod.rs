@@ -8,6 +8,6 @@ mod bind;
 mod dial;
 mod stream;
 
-pub(crate) use bind::{Datagrams, Sockets, bind, canonical};
+pub(crate) use bind::{Datagrams, bind, canonical};
 pub(crate) use dial::{dial, resolve};
 pub(crate) use stream::{Content, StreamError, Streams};

@@ -70,7 +70,7 @@ enum Stage {
     Outside,
     Encrypted { octets: usize },
     Content,
-    Compressed { scanner: Scanner },
+    Compressed(Scanner),
     Message(EndScanner),
     Complete { octets: usize },
     Dropped(DropReason),
@@ -80,7 +80,7 @@ enum Stage {
 #[derive(Debug)]
 enum EndScanner {
     /// It is a single map.
-    Map { scanner: Scanner },
+    Map(Scanner),
     /// A map says what follows.
     Head { kind: u8, scanner: Scanner },
     /// Behind `head_octets` there are nodes, then `user_octets`.
@@ -134,12 +134,9 @@ impl Assembler {
             let next = match &mut self.stage {
                 Stage::Label => self.strip_label()?,
                 Stage::Outside => self.outside()?,
-                Stage::Encrypted { octets } => {
-                    let octets = *octets;
-                    self.decrypt(octets)?
-                }
+                &mut Stage::Encrypted { octets } => self.decrypt(octets)?,
                 Stage::Content => begin(&self.octets, true)?,
-                Stage::Compressed { scanner } => {
+                Stage::Compressed(scanner) => {
                     let body = self.octets.get(1..).unwrap_or_default();
                     match scanner.advance(body).map_err(MessageError::from)? {
                         Some(octets) => Some(self.inflate(octets)?),
@@ -239,13 +236,11 @@ fn begin(content: &[u8], compressed: bool) -> Result<Option<Stage>, DropReason> 
         return Ok(None);
     };
     Ok(Some(match kind {
-        kind::COMPRESSED if compressed => Stage::Compressed {
-            scanner: Scanner::new(1, STREAM_OCTETS_MAX),
-        },
+        kind::COMPRESSED if compressed => Stage::Compressed(Scanner::new(1, STREAM_OCTETS_MAX)),
         kind::COMPRESSED => return Err(DropReason::Malformed("nested compression")),
-        kind::PING | kind::ACK | kind::ERROR => Stage::Message(EndScanner::Map {
-            scanner: Scanner::new(1, SMALL_OCTETS_MAX),
-        }),
+        kind::PING | kind::ACK | kind::ERROR => {
+            Stage::Message(EndScanner::Map(Scanner::new(1, SMALL_OCTETS_MAX)))
+        }
         kind::PUSH_PULL | kind::USER => Stage::Message(EndScanner::Head {
             kind,
             scanner: Scanner::new(1, SMALL_OCTETS_MAX),
@@ -263,7 +258,7 @@ impl EndScanner {
     fn advance(&mut self, content: &[u8]) -> Result<Option<Stage>, MessageError> {
         let body = content.get(1..).unwrap_or_default();
         Ok(match self {
-            Self::Map { scanner } => scanner
+            Self::Map(scanner) => scanner
                 .advance(body)?
                 .map(|octets| Stage::Complete { octets: 1 + octets }),
             Self::Head { kind, scanner } => match scanner.advance(body)? {

@@ -1,8 +1,6 @@
 //! Compression of packets and streams: LZW as Go's `compress/lzw` has it, with octets as literals
 //! and the least significant bit first.
 
-use std::fmt;
-
 use weezl::{BitOrder, LzwStatus, decode, encode};
 
 use super::{MessageError, kind};
@@ -28,7 +26,8 @@ pub(super) const PACKET_OCTETS_MIN: usize = 100;
 const PACKET_HEAD: &[u8] = b"\x82\xa4Algo\x00\xa3Buf\xda";
 
 /// Writes compressed content; keeps its tables.
-pub(super) struct Deflater(encode::Encoder);
+#[derive(derive_more::Debug)]
+pub(super) struct Deflater(#[debug(skip)] encode::Encoder);
 
 impl Deflater {
     pub(super) fn new() -> Self {
@@ -84,12 +83,6 @@ impl Deflater {
     }
 }
 
-impl fmt::Debug for Deflater {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("Deflater")
-    }
-}
-
 /// Appends the content of a stream, compressed even if it grows by that.
 pub(super) fn append_stream(content: &[u8], out: &mut Vec<u8>) {
     let compressed = encode::Encoder::new(BitOrder::Lsb, LITERAL_BITS)
@@ -116,7 +109,8 @@ pub(super) fn read_compressed(body: &[u8]) -> Result<&[u8], MessageError> {
 }
 
 /// Reads compressed content; keeps its tables.
-pub(super) struct Inflater(decode::Decoder);
+#[derive(derive_more::Debug)]
+pub(super) struct Inflater(#[debug(skip)] decode::Decoder);
 
 impl Inflater {
     pub(super) fn new() -> Self {
@@ -161,12 +155,6 @@ impl Inflater {
                 _ => return Err(MessageError("compressed data is cut")),
             }
         }
-    }
-}
-
-impl fmt::Debug for Inflater {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("Inflater")
     }
 }
 

@@ -3,7 +3,6 @@
 //! What is sealed is a version, a nonce of 12 octets, the text, and a tag of 16. Version 1 is the
 //! text as it is. Version 0, which old peers send and herald only reads, pads it to blocks of 16.
 
-use std::fmt;
 use std::sync::Arc;
 
 use aes_gcm::aead::array::typenum::{U12, U16};
@@ -66,7 +65,8 @@ impl Cipher {
 
 /// The keys of a pool made ready, which takes longer than to decrypt a packet; so they are kept
 /// until the keyring is another.
-#[derive(Default)]
+#[derive(Default, derive_more::Debug)]
+#[debug("Ciphers({} keys)", ciphers.len())]
 pub(super) struct Ciphers {
     /// What they were made of. As it is kept here, no other keyring can have its place in memory.
     keyring: Option<Arc<Keyring>>,
@@ -153,12 +153,6 @@ fn remove_padding(text: &mut Vec<u8>) -> Result<(), DropReason> {
     }
     text.truncate(text.len().checked_sub(padding).ok_or(PADDING)?);
     Ok(())
-}
-
-impl fmt::Debug for Ciphers {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "Ciphers({} keys)", self.ciphers.len())
-    }
 }
 
 #[cfg(test)]

@@ -11,6 +11,11 @@ pub const NAME_OCTETS_MAX: usize = 255;
 /// Octets that the layer above may say of a node at most.
 pub const META_OCTETS_MAX: usize = 512;
 
+/// Whether a node can have this name.
+pub(crate) fn is_name(name: &str) -> bool {
+    (1..=NAME_OCTETS_MAX).contains(&name.len())
+}
+
 /// A node's name, or nothing.
 pub(super) fn name_or_empty<'a>(reader: &mut Reader<'a>) -> Result<&'a str, MessageError> {
     let name = reader.text()?;

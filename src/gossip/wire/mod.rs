@@ -10,8 +10,9 @@ pub mod packet;
 pub mod stream;
 
 pub use assembler::{Assembler, CONTENT_OCTETS_MAX, STREAM_OCTETS_MAX, seal_stream};
-pub(crate) use fields::address;
 pub use fields::{META_OCTETS_MAX, NAME_OCTETS_MAX};
+pub(crate) use fields::{address, is_name};
+pub(crate) use kind::COMPOUND;
 pub(crate) use message::MessageType;
 pub use message::{Accusation, Ack, Alive, IndirectPing, Message, Ping, Source, Versions};
 pub use packet::{Codec, DropReason, PARTS_MAX, Settings, append_compound};

@@ -41,18 +41,6 @@ pub enum DropReason {
     Malformed(&'static str),
 }
 
-impl DropReason {
-    /// What the sender of a stream is told of it, in an answer of type
-    /// [`StreamMessage::Error`](super::StreamMessage::Error); `None` where peers close in silence.
-    pub fn answer(&self) -> Option<&'static str> {
-        match self {
-            Self::Label | Self::Checksum => None,
-            Self::Key => Some("no installed keys could decrypt the message"),
-            Self::Malformed(reason) => Some(reason),
-        }
-    }
-}
-
 impl From<MessageError> for DropReason {
     fn from(MessageError(reason): MessageError) -> Self {
         Self::Malformed(reason)
@@ -213,15 +201,11 @@ fn open_layer(
         Some((&kind::COMPRESSED, body)) => {
             let inflation = inflation.ok_or(DropReason::Malformed("nested compression"))?;
             let compressed = read_compressed(body)?;
-            let Inflation {
-                inflater,
-                room,
-                octets_left,
-            } = inflation;
-            let octets = inflater.inflate(compressed, room, *octets_left)?;
-            *octets_left -= octets;
-            let inflated = room.get(..octets).unwrap_or_default();
-            open_layer(inflated, None, compound, handle)
+            let (inflater, room) = (&mut inflation.inflater, &mut inflation.room);
+            let octets = inflater.inflate(compressed, room, inflation.octets_left)?;
+            inflation.octets_left -= octets;
+            let content = room.get(..octets).unwrap_or_default();
+            open_layer(content, None, compound, handle)
         }
         Some((&kind::COMPOUND, body)) if compound => open_compound(body, inflation, handle),
         Some((&kind::COMPOUND, _)) => Err(DropReason::Malformed("nested compound")),

@@ -94,7 +94,7 @@ pub(super) struct Driver {
     keys: mpsc::Sender<keys::Operation>,
     queries: HashMap<QueryId, OpenQuery>,
     leaves: Vec<oneshot::Sender<()>>,
-    snapshot: Option<Snapshot>,
+    snapshot: Option<Arc<Snapshot>>,
     /// Refusals and conflicts that were told of.
     told: OncePerMinute,
     /// Packets that no key opens.
@@ -432,8 +432,8 @@ fn warn_of_plain_text(config: &Config) {
 }
 
 /// Has what the protocol remembers written to `store` until the pool closes.
-fn keep(shared: &Shared, store: Store) -> Snapshot {
-    let snapshot = Snapshot::new();
+fn keep(shared: &Shared, store: Store) -> Arc<Snapshot> {
+    let snapshot = Arc::new(Snapshot::default());
     let write = snapshot.clone().write(store, shared.closing.clone());
     shared.tasks.spawn_draining(write);
     snapshot

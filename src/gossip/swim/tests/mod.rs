@@ -72,7 +72,7 @@ impl Delegate for Above {
     }
 
     fn ride_along(&mut self, room: &mut Room<'_>, transmits_max: u32) {
-        self.riding.fill(room, 2, transmits_max, |_| {});
+        self.riding.fill(room, transmits_max, |_| {});
     }
 
     fn write_state(&mut self, join: bool, out: &mut Vec<u8>) {
@@ -261,7 +261,7 @@ impl Fixture {
     fn told(&mut self) -> Vec<String> {
         let (mut octets, mut lengths) = (Vec::new(), Vec::new());
         let mut room = Room::new(60_000, 0, &mut octets, &mut lengths);
-        self.swim.queue.fill(&mut room, 2, 1, |_| {});
+        self.swim.queue.fill(&mut room, 1, |_| {});
         let mut packet = Vec::new();
         room::write_payload(&mut packet, &[], &octets, &lengths);
         if lengths.is_empty() {

@@ -259,13 +259,6 @@ fn the_layers_lengthen_a_packet_by_no_more_than_is_said() {
     }
 }
 
-#[test]
-fn what_is_dropped_is_told_to_the_sender_of_a_stream_only_where_peers_do() {
-    assert_eq!(DropReason::Label.answer(), None);
-    assert_eq!(DropReason::Malformed("too long").answer(), Some("too long"));
-    assert!(DropReason::Key.answer().is_some());
-}
-
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
