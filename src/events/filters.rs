@@ -10,7 +10,6 @@ pub struct FilterError {
     /// `node`, `service` or `tag`.
     which: &'static str,
     /// What is wrong with it.
-    #[source]
     source: PatternError,
 }
 

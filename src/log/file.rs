@@ -45,7 +45,6 @@ pub struct FileError {
     /// The file.
     pub path: PathBuf,
     /// What the system says.
-    #[source]
     pub source: io::Error,
 }
 

@@ -14,10 +14,9 @@ use tokio::time::{Instant, timeout_at};
 
 use super::codec::Budget;
 use super::counts::{Counts, Refusal};
-use super::listener::{ConnectionHandler, Octets};
 use super::serve::{Calls, Carrier, Source};
 use super::shares::{Share, Shares};
-use super::{octet, snapshot, yamux};
+use super::{ConnectionHandler, Octets, octet, snapshot, yamux};
 use crate::clock;
 use crate::metrics::GaugeGuard;
 use crate::task::Tasks;
@@ -47,10 +46,11 @@ pub(super) struct Server {
 
 impl Server {
     /// Serves a connection to its end.
-    pub(super) async fn serve<C>(self: &Arc<Self>, mut connection: C, peer: SocketAddr)
-    where
-        C: Octets + 'static,
-    {
+    pub(super) async fn serve(
+        self: &Arc<Self>,
+        mut connection: impl Octets + 'static,
+        peer: SocketAddr,
+    ) {
         // One for all that comes before calls: a peer gains no time by speaking TLS.
         let deadline = clock::now() + self.handshake_timeout;
         let served = match first_octet(&mut connection, deadline).await {
@@ -66,15 +66,12 @@ impl Server {
     }
 
     /// TLS, with another first octet inside.
-    async fn serve_tls<C>(
+    async fn serve_tls(
         self: &Arc<Self>,
-        connection: C,
+        connection: impl Octets + 'static,
         peer: SocketAddr,
         deadline: Instant,
-    ) -> Result<(), Refusal>
-    where
-        C: Octets + 'static,
-    {
+    ) -> Result<(), Refusal> {
         let tls = self.tls.as_ref().ok_or(Refusal::Tls)?;
         let mut inner = match timeout_at(deadline, tls.accept(connection)).await {
             Ok(Ok(inner)) => inner,
@@ -103,21 +100,18 @@ impl Server {
         Source {
             peer,
             verified,
-            requests: Budget::of(self.requests.of(peer)),
+            requests: Budget(self.requests.of(peer)),
             answers: self.answers.of(peer),
         }
     }
 
-    async fn serve_octet<C>(
+    async fn serve_octet(
         self: &Arc<Self>,
         first: u8,
-        connection: C,
+        connection: impl Octets + 'static,
         peer: SocketAddr,
         verified: bool,
-    ) -> Result<(), Refusal>
-    where
-        C: Octets + 'static,
-    {
+    ) -> Result<(), Refusal> {
         match first {
             octet::CALLS => {
                 self.counts.accepted.with(["calls"]).inc();
@@ -180,6 +174,7 @@ impl Server {
         let (server, source) = (Arc::clone(self), Arc::clone(source));
         // Boxed, since what is spawned is kept twice: most of the memory of a stream that waits.
         self.tasks.spawn(Box::pin(async move {
+            // The task owns both until it ends.
             let _held = &held;
             // Also when the mux ends.
             let broken = stream.broken();
@@ -206,10 +201,7 @@ impl Server {
 }
 
 /// What a connection is for.
-async fn first_octet(
-    connection: &mut (impl Octets + ?Sized),
-    deadline: Instant,
-) -> Result<u8, Refusal> {
+async fn first_octet(connection: &mut impl Octets, deadline: Instant) -> Result<u8, Refusal> {
     let first = timeout_at(deadline, connection.read_u8()).await;
     first
         .map_err(|_| Refusal::Silent)?

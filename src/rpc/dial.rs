@@ -11,8 +11,10 @@ use tokio::net::{TcpSocket, TcpStream};
 use super::{Octets, octet};
 use crate::tls::Tls;
 
-/// Silence after which the system asks whether a server is still there, and how often.
-const KEEP_ALIVE: Duration = Duration::from_secs(30);
+/// Silence after which the system asks whether a peer is still there, and how often.
+pub(super) const KEEP_ALIVE: TcpKeepalive = TcpKeepalive::new()
+    .with_time(Duration::from_secs(30))
+    .with_interval(Duration::from_secs(30));
 
 /// Opens a connection whose first octet, inside TLS where there is any, is `first`.
 ///
@@ -36,10 +38,7 @@ pub(super) async fn dial_from(
     let connected = connect(source, server).await;
     let mut connection = connected.map_err(|error| refused(server, &error))?;
     connection.set_nodelay(true)?;
-    let keep_alive = TcpKeepalive::new()
-        .with_time(KEEP_ALIVE)
-        .with_interval(KEEP_ALIVE);
-    SockRef::from(&connection).set_tcp_keepalive(&keep_alive)?;
+    SockRef::from(&connection).set_tcp_keepalive(&KEEP_ALIVE)?;
     let mut connection: Box<dyn Octets> = match tls {
         None => Box::new(connection),
         Some(tls) => {

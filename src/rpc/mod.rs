@@ -23,11 +23,13 @@ mod test_server;
 pub mod yamux;
 
 use std::future::Future;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 
+use tokio::io::{AsyncRead, AsyncWrite};
+
 pub use self::dial::dial;
-pub use self::listener::{Config, ConnectionHandler, Handlers, Listener, Octets, StartError};
+pub use self::listener::{Config, Handlers, Listener, StartError};
 pub use self::pool::{CallError, Pool, PoolConfig};
 pub use self::rotation::{Caller, CallerError, Rotation};
 pub(crate) use self::shares::{Reservation, Share, Shares};
@@ -88,4 +90,15 @@ pub trait Service: Send + Sync + 'static {
 
     /// Answers the request of a snapshot connection: one value, after which the connection ends.
     fn snapshot<'a>(&'a self, request: &'a [u8]) -> BoxFuture<'a, Vec<u8>>;
+}
+
+/// A connection whose first octet has been taken off, in the clear or inside TLS.
+pub trait Octets: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Octets for T {}
+
+/// What serves connections with another first octet than the agent RPC's.
+pub trait ConnectionHandler: Send + Sync + 'static {
+    /// Serves one connection to its end.
+    fn serve(&self, connection: Box<dyn Octets>, peer: SocketAddr) -> BoxFuture<'_, ()>;
 }

@@ -10,14 +10,14 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::codec::{
     Budget, FrameError, HEADER_OCTETS_MAX, RequestHeader, ResponseHeader, ValueReader,
 };
 use super::counts::Counts;
 use super::shares::{Share, Shares};
-use super::{Call, CallResult, Fault, Service};
+use super::{Call, CallResult, Fault, Octets, Service};
 
 /// Longest time that a request, once begun, may take to arrive.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -101,10 +101,7 @@ impl From<io::Error> for StreamEnd {
 
 impl Calls {
     /// Serves `stream` until its peer has finished, or it is of no use any more.
-    pub(super) async fn serve<S>(&self, stream: S, source: &Source, carrier: Carrier)
-    where
-        S: AsyncRead + AsyncWrite + Send + Unpin,
-    {
+    pub(super) async fn serve(&self, stream: impl Octets, source: &Source, carrier: Carrier) {
         let mut incoming = ValueReader::new(stream, source.requests.clone());
         let ended = self.answer_all(&mut incoming, source, carrier).await;
         // Whoever cannot be told any more is gone.
@@ -118,15 +115,12 @@ impl Calls {
         }
     }
 
-    async fn answer_all<S>(
+    async fn answer_all(
         &self,
-        incoming: &mut ValueReader<S>,
+        incoming: &mut ValueReader<impl Octets>,
         source: &Source,
         carrier: Carrier,
-    ) -> Result<(), StreamEnd>
-    where
-        S: AsyncRead + AsyncWrite + Send + Unpin,
-    {
+    ) -> Result<(), StreamEnd> {
         while incoming.begin().await? {
             let request = self.receive(incoming);
             let (header, body) = tokio::time::timeout(REQUEST_TIMEOUT, request).await??;
@@ -151,13 +145,10 @@ impl Calls {
     }
 
     /// One request. Only a caller whose header can be read is told what is wrong with the rest.
-    async fn receive<S>(
+    async fn receive(
         &self,
-        incoming: &mut ValueReader<S>,
-    ) -> Result<(RequestHeader, Result<Vec<u8>, FrameError>), FrameError>
-    where
-        S: AsyncRead + Unpin,
-    {
+        incoming: &mut ValueReader<impl Octets>,
+    ) -> Result<(RequestHeader, Result<Vec<u8>, FrameError>), FrameError> {
         let cut = || io::Error::from(io::ErrorKind::UnexpectedEof);
         let octets = incoming.value(HEADER_OCTETS_MAX).await?.ok_or_else(cut)?;
         let header = RequestHeader::read(&octets)?;
@@ -170,7 +161,7 @@ impl Calls {
     }
 
     async fn call(&self, method: &str, body: &[u8], source: &Source) -> CallResult {
-        let abandoned = AbandonGuard(Some(&self.counts));
+        let mut abandoned = AbandonGuard(Some(&self.counts));
         let call = Call {
             method,
             body,
@@ -178,20 +169,21 @@ impl Calls {
             verified: source.verified,
         };
         let answered = self.service.call(call).await;
-        abandoned.answered(answered.is_err());
+        abandoned.0 = None;
+        self.counts.calls.inc();
+        if answered.is_err() {
+            self.counts.failures.inc();
+        }
         answered
     }
 
-    async fn send<S>(
+    async fn send(
         &self,
-        stream: &mut S,
+        stream: &mut impl Octets,
         header: RequestHeader,
         answered: CallResult,
         room: &Share,
-    ) -> io::Result<()>
-    where
-        S: AsyncWrite + Unpin,
-    {
+    ) -> io::Result<()> {
         let units = match &answered {
             Ok(body) if body.len() > ANSWER_FREE_OCTETS => body.len().div_ceil(ANSWER_UNIT),
             _ => 0,
@@ -210,13 +202,10 @@ impl Calls {
 }
 
 /// The answer to a call on a connection, unless the connection breaks first.
-async fn watched<S>(
-    incoming: &mut ValueReader<S>,
+async fn watched(
+    incoming: &mut ValueReader<impl Octets>,
     call: impl Future<Output = CallResult>,
-) -> Result<CallResult, StreamEnd>
-where
-    S: AsyncRead + Unpin,
-{
+) -> Result<CallResult, StreamEnd> {
     tokio::pin!(call);
     tokio::select! {
         answered = &mut call => return Ok(answered),
@@ -227,7 +216,7 @@ where
 
 /// Reads what the peer still sends: closing a connection with octets unread would take the last
 /// answer from it.
-pub(super) async fn linger(stream: &mut (impl AsyncRead + Unpin)) {
+pub(super) async fn linger(stream: &mut impl Octets) {
     let mut octets = [0; 512];
     let drain = async { while stream.read(&mut octets).await.is_ok_and(|count| count > 0) {} };
     // Nothing is lost if it goes on sending.
@@ -236,17 +225,6 @@ pub(super) async fn linger(stream: &mut (impl AsyncRead + Unpin)) {
 
 /// Counts a call that is given up.
 struct AbandonGuard<'a>(Option<&'a Counts>);
-
-impl AbandonGuard<'_> {
-    fn answered(mut self, failed: bool) {
-        if let Some(counts) = self.0.take() {
-            counts.calls.inc();
-            if failed {
-                counts.failures.inc();
-            }
-        }
-    }
-}
 
 impl Drop for AbandonGuard<'_> {
     fn drop(&mut self) {
@@ -257,10 +235,11 @@ impl Drop for AbandonGuard<'_> {
 }
 
 /// Writes an answer: as one, unless it is so long that it would leave in parts anyway.
-async fn write<S>(stream: &mut S, header: RequestHeader, answered: CallResult) -> io::Result<()>
-where
-    S: AsyncWrite + Unpin,
-{
+async fn write(
+    stream: &mut impl Octets,
+    header: RequestHeader,
+    answered: CallResult,
+) -> io::Result<()> {
     let (error, body) = match answered {
         Ok(body) => (String::new(), body),
         Err(Fault::Answer(text) | Fault::Call(text)) => (text, EMPTY.to_vec()),

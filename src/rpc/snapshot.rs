@@ -4,25 +4,22 @@
 
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 
-use super::Service;
 use super::codec::{Budget, FrameError, ValueReader};
 use super::serve::linger;
+use super::{Octets, Service};
 
 /// Longest request, in octets: a datacenter and a token.
 const REQUEST_OCTETS_MAX: usize = 4_096;
 
 /// Reads the request and sends its answer, both within `timeout`.
-pub(super) async fn serve<S>(
-    connection: S,
+pub(super) async fn serve(
+    connection: impl Octets,
     service: &dyn Service,
     budget: Budget,
     timeout: Duration,
-) -> Result<(), FrameError>
-where
-    S: AsyncRead + AsyncWrite + Unpin,
-{
+) -> Result<(), FrameError> {
     let mut incoming = ValueReader::new(connection, budget);
     let slow = |_| std::io::Error::from(std::io::ErrorKind::TimedOut);
     let request = tokio::time::timeout(timeout, incoming.value(REQUEST_OCTETS_MAX));

@@ -69,7 +69,7 @@ pub(super) struct ValueReader<S> {
 
 /// Memory for values that are being read, shared by many streams; in units of [`CHUNK`].
 #[derive(Clone, Debug)]
-pub(super) struct Budget(Share);
+pub(super) struct Budget(pub(super) Share);
 
 impl Budget {
     /// At most `octets` at a time.
@@ -80,17 +80,6 @@ impl Budget {
     /// For many addresses: at most `octets` at a time, and `of_source` of one address.
     pub(super) fn shares(octets: usize, of_source: usize) -> Shares {
         Shares::new(octets / CHUNK, of_source / CHUNK)
-    }
-
-    /// The share of one address.
-    pub(super) fn of(share: Share) -> Self {
-        Self(share)
-    }
-
-    /// Whether so many octets are free.
-    #[cfg(test)]
-    pub(super) fn has(&self, octets: usize) -> bool {
-        self.0.try_hold(octets / CHUNK).is_some()
     }
 }
 
@@ -130,17 +119,12 @@ impl<S: AsyncRead + Unpin> ValueReader<S> {
         }
     }
 
-    /// Whether octets of a next value are here already.
-    pub(super) fn is_begun(&self) -> bool {
-        !self.buffer.is_empty()
-    }
-
     /// Waits until the first octet of a next value is here; whether there is one. Cancel-safe.
     ///
     /// # Errors
     /// The stream failed.
     pub(super) async fn begin(&mut self) -> io::Result<bool> {
-        if self.is_begun() {
+        if !self.buffer.is_empty() {
             return Ok(true);
         }
         self.buffer = Vec::new();

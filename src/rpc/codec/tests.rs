@@ -311,3 +311,10 @@ fn headers_may_lack_keys_and_have_others() {
     );
     assert!(RequestHeader::read(b"\x93\x01\x02\x03").is_err());
 }
+
+impl Budget {
+    /// Whether so many octets are free.
+    pub(in crate::rpc) fn has(&self, octets: usize) -> bool {
+        self.0.try_hold(octets / CHUNK).is_some()
+    }
+}

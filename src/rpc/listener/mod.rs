@@ -8,8 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::Duration;
 
-use socket2::{Domain, Socket, TcpKeepalive, Type};
-use tokio::io::{AsyncRead, AsyncWrite};
+use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::broadcast;
 use tokio::time::Instant;
@@ -17,9 +16,10 @@ use tokio::time::Instant;
 use super::codec::Budget;
 use super::connection::Server;
 use super::counts::{Counts, Refusal};
+use super::dial::KEEP_ALIVE;
 use super::serve::Calls;
 use super::shares::Shares;
-use super::{BoxFuture, Service, serve, yamux};
+use super::{ConnectionHandler, Service, serve, yamux};
 use crate::clients::{Clients, Full};
 use crate::clock;
 use crate::document::keys;
@@ -34,8 +34,6 @@ const BACKLOG: i32 = 1_024;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Bound of the wait for the first octet, whatever is configured.
 const HANDSHAKE_TIMEOUT_MAX: Duration = Duration::from_secs(3_600);
-/// Silence after which the system asks whether a peer is still there, and how often.
-const KEEP_ALIVE: Duration = Duration::from_secs(30);
 /// Octets of requests that are being read, over all connections.
 const REQUESTS_OCTETS_MAX: usize = 64 << 20;
 /// Of which one address may have so many.
@@ -93,19 +91,8 @@ pub enum StartError {
         /// Address asked for.
         address: SocketAddr,
         /// Why not.
-        #[source]
         source: io::Error,
     },
-}
-
-/// A connection whose first octet has been taken off, in the clear or inside TLS.
-pub trait Octets: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Octets for T {}
-
-/// What serves connections with another first octet than the agent RPC's.
-pub trait ConnectionHandler: Send + Sync + 'static {
-    /// Serves one connection to its end.
-    fn serve(&self, connection: Box<dyn Octets>, peer: SocketAddr) -> BoxFuture<'_, ()>;
 }
 
 /// Who serves which first octet.
@@ -215,10 +202,7 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     socket.set_nonblocking(true)?;
     socket.set_reuse_address(true)?;
     // Connections inherit both.
-    let keep_alive = TcpKeepalive::new()
-        .with_time(KEEP_ALIVE)
-        .with_interval(KEEP_ALIVE);
-    socket.set_tcp_keepalive(&keep_alive)?;
+    socket.set_tcp_keepalive(&KEEP_ALIVE)?;
     socket.set_tcp_nodelay(true)?;
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;

@@ -42,37 +42,28 @@ use crate::tls::Tls;
 const HELD_OCTETS_MAX: usize = 256 << 20;
 
 /// Bounds of a pool.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, smart_default::SmartDefault)]
 pub struct PoolConfig {
     /// Longest wait for a connection. Default 10 s.
+    #[default(Duration::from_secs(10))]
     pub dial_timeout: Duration,
     /// A mux without calls is closed after this. Default 127 s.
+    #[default(Duration::from_secs(127))]
     pub idle_timeout: Duration,
     /// Idle streams kept for each mux. Default 32.
+    #[default(32)]
     pub idle_streams_max: usize,
     /// Streams in use on one mux; more calls wait. Default 256: servers of Consul 1.8 reset
     /// streams beyond that number of which they have not accepted any.
+    #[default(256)]
     pub streams_max: usize,
     /// Longest answer, in octets. Default 64 MiB.
+    #[default(64 << 20)]
     pub answer_octets_max: usize,
     /// TLS to servers; `None`, the default, speaks in the clear.
     pub tls: Option<Tls>,
     /// Address that connections come from (`bind_addr`); `None`, the default, leaves it to the system.
     pub source: Option<IpAddr>,
-}
-
-impl Default for PoolConfig {
-    fn default() -> Self {
-        Self {
-            dial_timeout: Duration::from_secs(10),
-            idle_timeout: Duration::from_secs(127),
-            idle_streams_max: 32,
-            streams_max: 256,
-            answer_octets_max: 64 << 20,
-            tls: None,
-            source: None,
-        }
-    }
 }
 
 /// Why a call has no result. The texts are those that clients of the reference know.
@@ -85,7 +76,6 @@ pub enum CallError {
         /// Who was called.
         server: SocketAddr,
         /// Why not.
-        #[source]
         source: io::Error,
     },
     /// The server says so. What it means for the state is in the text.

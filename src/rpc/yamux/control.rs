@@ -21,12 +21,6 @@ impl Control {
             Self::Answer(token) => (Kind::Ping, Flags::ACK, 0, token),
             Self::Refuse(stream) => (Kind::WindowUpdate, Flags::RST, stream, 0),
         };
-        let header = Header {
-            kind,
-            flags,
-            stream,
-            length,
-        };
-        header.write(out);
+        Header::new(kind, flags, stream, length).write(out);
     }
 }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::ReadBuf;
 
 use super::frame::{Flags, Header, Kind, Violation};
 use super::receive::Receiver;
@@ -20,6 +20,7 @@ use super::shared::Shared;
 use super::state::{Output, State};
 use super::timers::{Due, Timers};
 use super::{MuxEnd, Settings, Stream};
+use crate::rpc::Octets;
 
 /// Octets of one read. They lie on the stack, so that muxes need no buffer to wait with.
 const READ_OCTETS: usize = 16_384;
@@ -46,10 +47,7 @@ pub(super) struct Driver<C> {
     opened: Vec<u32>,
 }
 
-impl<C> Driver<C>
-where
-    C: AsyncRead + AsyncWrite + Send + Unpin,
-{
+impl<C: Octets> Driver<C> {
     /// Drives `connection` for the streams in `shared`.
     pub(super) fn new(connection: C, settings: Settings, shared: Arc<Shared>) -> Self {
         Self {
@@ -225,13 +223,7 @@ where
 
     /// Tells the peer that it broke the protocol, if the connection takes that at once.
     fn say_go_away(&mut self, cx: &mut Context<'_>) {
-        let header = Header {
-            kind: Kind::GoAway,
-            flags: Flags::NONE,
-            stream: 0,
-            length: GO_AWAY_PROTOCOL,
-        };
-        header.write(&mut self.out);
+        Header::new(Kind::GoAway, Flags::NONE, 0, GO_AWAY_PROTOCOL).write(&mut self.out);
         // The connection is closed whether or not the peer hears why.
         if self.poll_write_out(cx).is_ok() {
             let _ = Pin::new(&mut self.connection).poll_flush(cx);
@@ -254,14 +246,10 @@ impl<C> Drop for Driver<C> {
 }
 
 /// Why a driver stops.
+#[derive(derive_more::From)]
 enum StopReason {
     /// Nobody can use the mux any more.
     Done,
+    #[from]
     By(MuxEnd),
-}
-
-impl From<MuxEnd> for StopReason {
-    fn from(end: MuxEnd) -> Self {
-        Self::By(end)
-    }
 }

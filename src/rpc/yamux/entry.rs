@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::WINDOW;
 use super::frame::{Flags, Header, Kind, Violation};
 use super::octets::{Octets, Tally};
-use super::shared::Wakes;
+use super::wakes::Wakes;
 
 /// Octets of a stream that wait to be sent; whoever writes more waits.
 const UNSENT_OCTETS_MAX: usize = 65_536;
@@ -25,7 +25,7 @@ const FRAME_OCTETS_MAX: usize = 16_384;
 
 /// How far the opening of a stream has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum OpenPhase {
+pub(super) enum OpenPhase {
     /// Ours; the peer has not heard of it.
     Unsaid,
     /// The peer's; we owe the answer.
@@ -95,13 +95,13 @@ pub(super) struct Entry {
     /// The peer sends no more.
     peer_finished: bool,
     /// Somebody has the stream.
-    held: bool,
+    pub(super) held: bool,
     /// It is in the queue of those that have something to send.
     pub(super) queued: bool,
 }
 
 impl Entry {
-    fn new(opening: OpenPhase, tallies: &Tallies) -> Self {
+    pub(super) fn new(opening: OpenPhase, tallies: &Tallies) -> Self {
         Self {
             received: Octets::new(tallies.received.clone()),
             unsent: Octets::new(tallies.unsent.clone()),
@@ -118,21 +118,6 @@ impl Entry {
             held: true,
             queued: false,
         }
-    }
-
-    /// A stream of ours, of which the peer hears with the first octets.
-    pub(super) fn ours(tallies: &Tallies) -> Self {
-        Self::new(OpenPhase::Unsaid, tallies)
-    }
-
-    /// A stream that the peer has opened.
-    pub(super) fn of_peer(tallies: &Tallies) -> Self {
-        Self::new(OpenPhase::Unanswered, tallies)
-    }
-
-    /// Whether somebody has the stream.
-    pub(super) fn is_held(&self) -> bool {
-        self.held
     }
 
     /// Whether nobody has the stream, and it only waits for the peer to finish.
@@ -279,9 +264,7 @@ impl Entry {
         octets: &[u8],
         ended: bool,
     ) -> Poll<io::Result<usize>> {
-        if let Err(error) = self.check_writable(ended) {
-            return Poll::Ready(Err(error));
-        }
+        self.check_writable(ended)?;
         let unsent_max = if self.unsent.len_of_all() < UNSENT_OCTETS_MANY {
             UNSENT_OCTETS_MAX
         } else {
@@ -334,9 +317,7 @@ impl Entry {
         match self.sending {
             SendPhase::Finished => return Poll::Ready(Ok(())),
             SendPhase::Open => {
-                if let Err(error) = self.check_writable(ended) {
-                    return Poll::Ready(Err(error));
-                }
+                self.check_writable(ended)?;
                 if self.opening == OpenPhase::Unsaid && self.unsent.is_empty() {
                     // The peer has not heard of it and need not: servers of the reference do not
                     // bear streams without octets.
@@ -436,23 +417,14 @@ impl Entry {
     fn fill_data(&mut self, stream: u32, out: &mut Vec<u8>, wakes: &mut Wakes) {
         let window = usize::try_from(self.window).unwrap_or(usize::MAX);
         let octets = self.unsent.len().min(window).min(FRAME_OCTETS_MAX);
-        let Ok(length) = u32::try_from(octets) else {
+        let Ok(length @ 1..) = u32::try_from(octets) else {
             return;
         };
-        if length == 0 {
-            return;
-        }
         let flags = match self.opening {
             OpenPhase::Unsaid => Flags::SYN,
             OpenPhase::Unanswered | OpenPhase::Said => Flags::NONE,
         };
-        let header = Header {
-            kind: Kind::Data,
-            flags,
-            stream,
-            length,
-        };
-        header.write(out);
+        Header::new(Kind::Data, flags, stream, length).write(out);
         self.opening = OpenPhase::Said;
         self.window = self.window.saturating_sub(length);
         self.unsent.take(octets, |part| out.extend_from_slice(part));
@@ -467,13 +439,7 @@ impl Entry {
 }
 
 fn write_update(stream: u32, flags: Flags, length: u32, out: &mut Vec<u8>) {
-    let header = Header {
-        kind: Kind::WindowUpdate,
-        flags,
-        stream,
-        length,
-    };
-    header.write(out);
+    Header::new(Kind::WindowUpdate, flags, stream, length).write(out);
 }
 
 /// Leaves word of who waits.

@@ -13,16 +13,17 @@ const VERSION: u8 = 0;
 pub(super) struct Violation(pub(super) &'static str);
 
 /// What a frame is for, which says what its length means.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::FromRepr)]
+#[repr(u8)]
 pub(super) enum Kind {
     /// So many octets of a stream follow.
-    Data,
+    Data = 0,
     /// So many octets more may be sent on a stream.
-    WindowUpdate,
+    WindowUpdate = 1,
     /// A question whether the peer lives, or the answer; the length is a token to tell them by.
-    Ping,
+    Ping = 2,
     /// No more streams are taken; the length says why.
-    GoAway,
+    GoAway = 3,
 }
 
 /// Flags of a frame. Unknown ones are ignored.
@@ -59,6 +60,15 @@ pub(super) struct Header {
 }
 
 impl Header {
+    pub(super) fn new(kind: Kind, flags: Flags, stream: u32, length: u32) -> Self {
+        Self {
+            kind,
+            flags,
+            stream,
+            length,
+        }
+    }
+
     /// Reads a header.
     ///
     /// # Errors
@@ -68,15 +78,8 @@ impl Header {
         if version != VERSION {
             return Err(Violation("unknown version"));
         }
-        let kind = match kind {
-            0 => Kind::Data,
-            1 => Kind::WindowUpdate,
-            2 => Kind::Ping,
-            3 => Kind::GoAway,
-            _ => return Err(Violation("unknown type of frame")),
-        };
         Ok(Self {
-            kind,
+            kind: Kind::from_repr(kind).ok_or(Violation("unknown type of frame"))?,
             flags: Flags(u16::from_be_bytes([f0, f1])),
             stream: u32::from_be_bytes([s0, s1, s2, s3]),
             length: u32::from_be_bytes([l0, l1, l2, l3]),
@@ -85,13 +88,7 @@ impl Header {
 
     /// Appends the header to `out`.
     pub(super) fn write(self, out: &mut Vec<u8>) {
-        let kind = match self.kind {
-            Kind::Data => 0,
-            Kind::WindowUpdate => 1,
-            Kind::Ping => 2,
-            Kind::GoAway => 3,
-        };
-        out.extend_from_slice(&[VERSION, kind]);
+        out.extend_from_slice(&[VERSION, self.kind as u8]);
         out.extend_from_slice(&self.flags.0.to_be_bytes());
         out.extend_from_slice(&self.stream.to_be_bytes());
         out.extend_from_slice(&self.length.to_be_bytes());

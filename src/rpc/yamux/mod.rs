@@ -24,17 +24,18 @@ mod stream;
 #[cfg(test)]
 mod tests;
 mod timers;
+mod wakes;
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
-use tokio::io::{AsyncRead, AsyncWrite};
 
 use self::driver::Driver;
 use self::shared::Shared;
 use self::state::{Side, State};
+use crate::rpc::Octets;
 
 pub use self::opener::Opener;
 pub use self::stream::Stream;
@@ -43,19 +44,23 @@ pub use self::stream::Stream;
 pub const WINDOW: u32 = 262_144;
 
 /// Bounds of a mux.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, smart_default::SmartDefault)]
 pub struct Settings {
     /// Streams that the peer may have open; one more is reset.
+    #[default(4_096)]
     pub streams_max: usize,
     /// Octets of all streams together that nobody has read; the stream that exceeds it is reset.
     /// Default 64 MiB, the windows of 256 streams.
+    #[default(64 << 20)]
     pub unread_octets_max: usize,
     /// Counts the streams that were reset for that.
     pub overflows: Counter,
     /// Silence of the peer after which it is pinged. Default 30 s.
+    #[default(Duration::from_secs(30))]
     pub ping_interval: Duration,
     /// Longest wait for the answer to a ping, or for any other sign of life, and for the peer to
     /// take octets; the mux ends then. Default 10 s.
+    #[default(Duration::from_secs(10))]
     pub answer_timeout: Duration,
 }
 
@@ -63,18 +68,6 @@ impl Settings {
     /// The state of a mux within these bounds.
     fn bound(&self, state: State) -> State {
         state.with_unread_max(self.unread_octets_max, self.overflows.clone())
-    }
-}
-
-impl Default for Settings {
-    fn default() -> Self {
-        Self {
-            streams_max: 4_096,
-            unread_octets_max: 64 << 20,
-            overflows: Counter::default(),
-            ping_interval: Duration::from_secs(30),
-            answer_timeout: Duration::from_secs(10),
-        }
     }
 }
 
@@ -99,14 +92,11 @@ pub enum MuxEnd {
 
 /// Runs the accepting side of a mux until it ends: gives each stream that the peer opens to
 /// `accept`, which must not block. Dropping the future ends the mux and its streams.
-pub async fn serve<C>(
-    connection: C,
+pub async fn serve(
+    connection: impl Octets,
     settings: Settings,
     accept: impl FnMut(Stream) + Send,
-) -> MuxEnd
-where
-    C: AsyncRead + AsyncWrite + Send + Unpin,
-{
+) -> MuxEnd {
     let streams_max = settings.streams_max;
     let state = State::new(Side::Accepting { streams_max });
     let shared = Arc::new(Shared::new(settings.bound(state)));

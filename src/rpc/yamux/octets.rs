@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Octets in all queues that share it. Clones are the same count.
+/// It changes only under the lock of one mux, so relaxed ordering is enough.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tally(Arc<AtomicUsize>);
 
@@ -15,15 +16,6 @@ impl Tally {
     /// Octets now.
     pub(super) fn octets(&self) -> usize {
         self.0.load(Ordering::Relaxed)
-    }
-
-    // Only the state of one mux counts here, under its lock, so that no order is needed.
-    fn add(&self, octets: usize) {
-        self.0.fetch_add(octets, Ordering::Relaxed);
-    }
-
-    fn remove(&self, octets: usize) {
-        self.0.fetch_sub(octets, Ordering::Relaxed);
     }
 }
 
@@ -61,7 +53,7 @@ impl Octets {
     /// Appends octets.
     pub(super) fn push(&mut self, octets: &[u8]) {
         self.queue.extend(octets);
-        self.tally.add(octets.len());
+        self.tally.0.fetch_add(octets.len(), Ordering::Relaxed);
     }
 
     /// Moves at most `limit` octets to `sink`, in at most two parts.
@@ -75,7 +67,7 @@ impl Octets {
             left -= part.len();
         }
         self.queue.drain(..taken);
-        self.tally.remove(taken);
+        self.tally.0.fetch_sub(taken, Ordering::Relaxed);
         if self.queue.is_empty() {
             self.clear();
         }
@@ -84,7 +76,7 @@ impl Octets {
 
     /// Forgets the octets and gives the memory back.
     pub(super) fn clear(&mut self) {
-        self.tally.remove(self.queue.len());
+        self.tally.0.fetch_sub(self.queue.len(), Ordering::Relaxed);
         self.queue = VecDeque::new();
     }
 

@@ -3,12 +3,11 @@
 use std::io;
 use std::sync::Arc;
 
-use tokio::io::{AsyncRead, AsyncWrite};
-
 use super::driver::Driver;
 use super::shared::Shared;
 use super::state::{Side, State};
 use super::{Settings, Stream};
+use crate::rpc::Octets;
 use crate::task::Tasks;
 
 /// Opens streams on a mux; clones share it. The mux ends with the last of them and of its
@@ -26,10 +25,7 @@ struct OpenerState {
 
 impl Opener {
     /// Starts the opening side of a mux. Streams that the peer opens are reset.
-    pub fn start<C>(connection: C, settings: Settings, tasks: &Tasks) -> Self
-    where
-        C: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    {
+    pub fn start(connection: impl Octets + 'static, settings: Settings, tasks: &Tasks) -> Self {
         let shared = Arc::new(Shared::new(settings.bound(State::new(Side::Opening))));
         let mut driver = Driver::new(connection, settings, Arc::clone(&shared));
         tasks.spawn(async move {

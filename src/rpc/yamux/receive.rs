@@ -4,7 +4,7 @@
 //! them, so that a length costs nothing before the octets come.
 
 use super::frame::{HEADER_OCTETS, Header, Violation};
-use super::state::{Body, Follows, State};
+use super::state::{Body, State};
 
 /// Where in a frame the connection is.
 #[derive(Debug)]
@@ -59,17 +59,13 @@ impl Receiver {
         let gap = self.header.get_mut(filled..).unwrap_or_default();
         let taken = gap.len().min(octets.len());
         let (octets, rest) = octets.split_at(taken);
-        for (place, octet) in gap.iter_mut().zip(octets) {
-            *place = *octet;
-        }
+        gap[..taken].copy_from_slice(octets);
         if filled + taken < HEADER_OCTETS {
             self.position = Position::Header(filled + taken);
             return Ok(rest);
         }
-        self.position = match state.handle(Header::read(self.header)?, opened)? {
-            Follows::Header => Position::Header(0),
-            Follows::Octets(body) => Position::Body(body),
-        };
+        let body = state.handle(Header::read(self.header)?, opened)?;
+        self.position = body.map_or(Position::Header(0), Position::Body);
         Ok(rest)
     }
 

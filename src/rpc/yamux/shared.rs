@@ -2,44 +2,13 @@
 //!
 //! **Invariant**: nobody is woken, and nothing of others is called, while the state is locked.
 
-use std::fmt;
 use std::sync::{Mutex, PoisonError};
-use std::task::Waker;
-
-use tokio_util::sync::CancellationToken;
 
 use super::state::State;
 
-/// Who is to be woken once the state is free again.
-#[derive(Debug, Default)]
-pub(super) struct Wakes {
-    wakers: Vec<Waker>,
-    tokens: Vec<CancellationToken>,
-}
-
-impl Wakes {
-    /// Wakes who waits in `slot`.
-    pub(super) fn wake(&mut self, slot: &mut Option<Waker>) {
-        self.wakers.extend(slot.take());
-    }
-
-    /// Cancels the token in `slot`.
-    pub(super) fn cancel(&mut self, slot: &mut Option<CancellationToken>) {
-        self.tokens.extend(slot.take());
-    }
-
-    fn fire(self) {
-        for waker in self.wakers {
-            waker.wake();
-        }
-        for token in self.tokens {
-            token.cancel();
-        }
-    }
-}
-
 /// The state of a mux, locked for short.
-pub(super) struct Shared(Mutex<State>);
+#[derive(derive_more::Debug)]
+pub(super) struct Shared(#[debug(skip)] Mutex<State>);
 
 impl Shared {
     /// A mux in this state.
@@ -56,11 +25,5 @@ impl Shared {
         };
         wakes.fire();
         result
-    }
-}
-
-impl fmt::Debug for Shared {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("Shared").finish_non_exhaustive()
     }
 }

@@ -9,6 +9,7 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use super::entry::Entry;
 use super::shared::Shared;
 
 /// One stream. Reading ends with the peer's FIN; shutting down sends one; dropping it before that
@@ -34,6 +35,14 @@ impl Stream {
         let token = self.shared.with(|state| state.broken(self.number));
         token.cancelled_owned()
     }
+
+    /// Calls `act` with this stream's entry, and with whether the mux has ended.
+    fn with<T>(
+        &self,
+        act: impl FnOnce(&mut Entry, bool) -> Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        self.shared.with(|state| state.hold(self.number, act))
+    }
 }
 
 impl AsyncRead for Stream {
@@ -42,8 +51,7 @@ impl AsyncRead for Stream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let number = self.number;
-        self.shared.with(|state| state.poll_read(number, cx, buf))
+        self.with(|entry, ended| entry.poll_read(cx, buf, ended))
     }
 }
 
@@ -53,18 +61,15 @@ impl AsyncWrite for Stream {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let number = self.number;
-        self.shared.with(|state| state.poll_write(number, cx, buf))
+        self.with(|entry, ended| entry.poll_write(cx, buf, ended))
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let number = self.number;
-        self.shared.with(|state| state.poll_flush(number, cx))
+        self.with(|entry, ended| entry.poll_flush(cx, ended))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let number = self.number;
-        self.shared.with(|state| state.poll_shutdown(number, cx))
+        self.with(|entry, ended| entry.poll_shutdown(cx, ended))
     }
 }
 

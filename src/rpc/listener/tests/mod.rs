@@ -5,10 +5,11 @@ mod calls;
 mod random;
 mod transcripts;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::sync::watch;
 
 use super::*;
+use crate::rpc::BoxFuture;
 use crate::rpc::codec::{RequestHeader, ResponseHeader};
 use crate::rpc::{Call, CallResult, Fault, octet};
 

@@ -11,16 +11,15 @@ mod sending;
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
-use std::task::{Context, Poll, Waker};
+use std::task::{Poll, Waker};
 
 use prometheus_client::metrics::counter::Counter;
-use tokio::io::ReadBuf;
 use tokio_util::sync::CancellationToken;
 
 use super::control::Control;
-use super::entry::{Entry, ReleaseAction, Tallies};
+use super::entry::{Entry, OpenPhase, ReleaseAction, Tallies};
 use super::frame::{Flags, Header, Kind, Violation};
-use super::shared::Wakes;
+use super::wakes::Wakes;
 
 /// Answers to pings and to streams that are not taken: with more due, nothing is read.
 const CONTROL_MAX: usize = 64;
@@ -30,7 +29,7 @@ const ABANDONED_MAX: usize = 256;
 const SHRINK_MIN: usize = 64;
 
 /// Who opens streams.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub(super) enum Side {
     /// The peer: so many at a time.
     Accepting {
@@ -38,16 +37,8 @@ pub(super) enum Side {
         streams_max: usize,
     },
     /// We; what the peer opens is reset.
+    #[default]
     Opening,
-}
-
-/// What follows the header of a frame.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Follows {
-    /// The next header.
-    Header,
-    /// Octets that belong to a stream.
-    Octets(Body),
 }
 
 /// Octets of one frame.
@@ -73,7 +64,7 @@ pub(super) enum Output {
 }
 
 /// A mux.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct State {
     side: Side,
     /// Octets of all streams that nobody has read, at most.
@@ -109,20 +100,9 @@ impl State {
         Self {
             side,
             unread_max: usize::MAX,
-            tallies: Tallies::default(),
-            overflows: Counter::default(),
-            streams: HashMap::new(),
-            abandoned: VecDeque::new(),
-            ready: VecDeque::new(),
-            control: VecDeque::new(),
-            held: 0,
             next: Some(1),
             openers: true,
-            token: 0,
-            asked: None,
-            ended: false,
-            driver: None,
-            wakes: Wakes::default(),
+            ..Self::default()
         }
     }
 
@@ -146,7 +126,7 @@ impl State {
         for entry in self.streams.values_mut() {
             entry.end(&mut self.wakes);
         }
-        self.streams.retain(|_, entry| entry.is_held());
+        self.streams.retain(|_, entry| entry.held);
         self.ready = VecDeque::new();
         self.control = VecDeque::new();
         self.abandoned = VecDeque::new();
@@ -188,6 +168,7 @@ impl State {
 /// What the peer does.
 impl State {
     /// Takes the header of a frame. A stream that it opens is added to `opened`.
+    /// Returns the body that follows, if there is one.
     ///
     /// # Errors
     /// The peer broke the protocol.
@@ -195,7 +176,7 @@ impl State {
         &mut self,
         header: Header,
         opened: &mut Vec<u32>,
-    ) -> Result<Follows, Violation> {
+    ) -> Result<Option<Body>, Violation> {
         match header.kind {
             Kind::Ping if header.flags.has(Flags::SYN) => {
                 self.control.push_back(Control::Answer(header.length));
@@ -208,14 +189,14 @@ impl State {
             Kind::GoAway => self.next = None,
             Kind::Data | Kind::WindowUpdate => return self.handle_stream(header, opened),
         }
-        Ok(Follows::Header)
+        Ok(None)
     }
 
     fn handle_stream(
         &mut self,
         header: Header,
         opened: &mut Vec<u32>,
-    ) -> Result<Follows, Violation> {
+    ) -> Result<Option<Body>, Violation> {
         if header.flags.has(Flags::SYN) {
             self.open_for_peer(header, opened)?;
         }
@@ -225,7 +206,7 @@ impl State {
         };
         if header.flags.has(Flags::RST) {
             self.reset_by_peer(header.stream);
-        } else if header.flags.has(Flags::FIN) && follows == Follows::Header {
+        } else if header.flags.has(Flags::FIN) && follows.is_none() {
             self.finish_by_peer(header.stream);
         }
         Ok(follows)
@@ -250,14 +231,15 @@ impl State {
             self.control.push_back(Control::Refuse(stream));
             return Ok(());
         }
-        self.streams.insert(stream, Entry::of_peer(&self.tallies));
+        self.streams
+            .insert(stream, Entry::new(OpenPhase::Unanswered, &self.tallies));
         self.held += 1;
         opened.push(stream);
         self.enqueue(stream);
         Ok(())
     }
 
-    fn handle_data(&mut self, header: Header) -> Result<Follows, Violation> {
+    fn handle_data(&mut self, header: Header) -> Result<Option<Body>, Violation> {
         let void = header.flags.has(Flags::RST);
         let (mut keep, mut recalled) = (false, false);
         if let Some(entry) = self.streams.get_mut(&header.stream)
@@ -272,16 +254,16 @@ impl State {
         }
         self.enqueue(header.stream);
         if header.length == 0 {
-            return Ok(Follows::Header);
+            return Ok(None);
         }
-        Ok(Follows::Octets(Body {
+        Ok(Some(Body {
             stream: keep.then_some(header.stream),
             left: header.length,
             last: header.flags.has(Flags::FIN) && !void,
         }))
     }
 
-    fn handle_update(&mut self, header: Header) -> Follows {
+    fn handle_update(&mut self, header: Header) -> Option<Body> {
         if let Some(entry) = self.streams.get_mut(&header.stream) {
             let abandoned = entry.is_abandoned();
             entry.grant(header.length, &mut self.wakes);
@@ -290,7 +272,7 @@ impl State {
             }
             self.enqueue(header.stream);
         }
-        Follows::Header
+        None
     }
 
     /// Keeps octets of a frame.
@@ -343,7 +325,8 @@ impl State {
             ));
         };
         self.next = stream.checked_add(2);
-        self.streams.insert(stream, Entry::ours(&self.tallies));
+        self.streams
+            .insert(stream, Entry::new(OpenPhase::Unsaid, &self.tallies));
         self.held += 1;
         Ok(stream)
     }
@@ -360,7 +343,7 @@ impl State {
     }
 
     /// Does `act` with a stream that somebody holds, then queues what became due.
-    fn hold<T>(
+    pub(super) fn hold<T>(
         &mut self,
         stream: u32,
         act: impl FnOnce(&mut Entry, bool) -> Poll<io::Result<T>>,
@@ -371,36 +354,6 @@ impl State {
         let result = act(entry, self.ended);
         self.enqueue(stream);
         result
-    }
-
-    /// As [`Entry::poll_read`].
-    pub(super) fn poll_read(
-        &mut self,
-        stream: u32,
-        cx: &Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        self.hold(stream, |entry, ended| entry.poll_read(cx, buf, ended))
-    }
-
-    /// As [`Entry::poll_write`].
-    pub(super) fn poll_write(
-        &mut self,
-        stream: u32,
-        cx: &Context<'_>,
-        octets: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        self.hold(stream, |entry, ended| entry.poll_write(cx, octets, ended))
-    }
-
-    /// As [`Entry::poll_flush`].
-    pub(super) fn poll_flush(&mut self, stream: u32, cx: &Context<'_>) -> Poll<io::Result<()>> {
-        self.hold(stream, |entry, ended| entry.poll_flush(cx, ended))
-    }
-
-    /// As [`Entry::poll_shutdown`].
-    pub(super) fn poll_shutdown(&mut self, stream: u32, cx: &Context<'_>) -> Poll<io::Result<()>> {
-        self.hold(stream, |entry, ended| entry.poll_shutdown(cx, ended))
     }
 
     /// As [`Entry::broken`].

@@ -62,13 +62,15 @@ fn step(state: &mut State, held: &mut Vec<u32>, act: Act, of: usize) {
         Act::Read(length) => {
             let mut space = vec![0; usize::from(length)];
             let mut buf = tokio::io::ReadBuf::new(&mut space);
-            let _ = state.poll_read(number, &cx, &mut buf);
+            let _ = state.hold(number, |entry, ended| entry.poll_read(&cx, &mut buf, ended));
         }
         Act::Write(length) => {
-            let _ = state.poll_write(number, &cx, &vec![2; usize::from(length)]);
+            let _ = state.hold(number, |entry, ended| {
+                entry.poll_write(&cx, &vec![2; usize::from(length)], ended)
+            });
         }
         Act::Shutdown => {
-            let _ = state.poll_shutdown(number, &cx);
+            let _ = state.hold(number, |entry, ended| entry.poll_shutdown(&cx, ended));
         }
         Act::Release => {
             if let Some(at) = at {

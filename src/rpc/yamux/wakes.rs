@@ -1,0 +1,33 @@
+//! Collects wake-ups while the state of a mux is locked.
+
+use std::task::Waker;
+
+use tokio_util::sync::CancellationToken;
+
+/// Who is to be woken once the state is free again.
+#[derive(Debug, Default)]
+pub(super) struct Wakes {
+    wakers: Vec<Waker>,
+    tokens: Vec<CancellationToken>,
+}
+
+impl Wakes {
+    /// Wakes who waits in `slot`.
+    pub(super) fn wake(&mut self, slot: &mut Option<Waker>) {
+        self.wakers.extend(slot.take());
+    }
+
+    /// Cancels the token in `slot`.
+    pub(super) fn cancel(&mut self, slot: &mut Option<CancellationToken>) {
+        self.tokens.extend(slot.take());
+    }
+
+    pub(super) fn fire(self) {
+        for waker in self.wakers {
+            waker.wake();
+        }
+        for token in self.tokens {
+            token.cancel();
+        }
+    }
+}
