@@ -1,4 +1,4 @@
-//! One event: what it says, whom it is for, and how it is written.
+//! One event: its content, its filters and its encoding.
 
 use uuid::Uuid;
 
@@ -16,7 +16,7 @@ const VERSION: u64 = 1;
 /// Characters of an id as text; clients derive the index of a list from them.
 const ID_CHARACTERS: usize = 36;
 
-/// An event. Empty filters let everybody through.
+/// An event. Empty filters match every agent.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Event {
     /// Tells it from all others.
@@ -37,7 +37,7 @@ pub struct Event {
     pub time: LamportTime,
 }
 
-/// Why something is no event; nothing was sent. The texts are those of the reference.
+/// An invalid event; nothing was sent. The texts are those of the reference.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EventError {
     /// It has no name.
@@ -145,7 +145,7 @@ impl Event {
         }
     }
 
-    /// Whom it is for.
+    /// Compiles its filters.
     ///
     /// # Errors
     /// A filter is no regular expression.

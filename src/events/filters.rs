@@ -1,4 +1,4 @@
-//! Whom an event is for.
+//! Filters that select the agents for an event.
 
 use crate::filter::{Pattern, PatternError};
 use crate::types::Service;
@@ -13,7 +13,7 @@ pub struct FilterError {
     source: PatternError,
 }
 
-/// The filters of one event, compiled; `None` lets everybody through.
+/// The filters of one event, compiled; `None` matches every agent.
 #[derive(Clone, Debug)]
 pub(super) struct Filters {
     node: Option<Pattern>,

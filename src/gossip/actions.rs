@@ -1,5 +1,5 @@
-//! What the protocol layers want done: packets to send, streams to open, and what to tell the rest
-//! of the agent. Filled by [`super::serf::Serf::handle`], carried out by the pool's driver.
+//! Output of the protocol layers: packets to send, streams to open, and notices for the agent.
+//! Filled by [`super::serf::Serf::handle`], carried out by the pool's driver.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use super::notice::Notice;
 /// Time since the pool started; the layers know no other.
 pub type Time = Duration;
 
-/// What to do over a stream.
+/// A request to open a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
     /// Ping `node` over a stream, because packets to it seem to get lost. The answer comes back as
@@ -43,7 +43,8 @@ struct Packet {
     range: std::ops::Range<usize>,
 }
 
-/// What one input led to. Reused: [`Actions::clear`] keeps the buffers.
+/// The packets, requests and notices that inputs have caused. Reused: [`Actions::clear`] keeps the
+/// buffers.
 #[derive(Debug, Default)]
 pub struct Actions {
     octets: Vec<u8>,

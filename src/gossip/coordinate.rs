@@ -64,8 +64,8 @@ pub enum PayloadError {
     Dimensions(usize),
 }
 
-/// What an answer to a ping carries: reads the coordinate of the node that answered. Its numbers
-/// may still be none ([`Coordinate::is_valid`]).
+/// Reads the sender's coordinate from the payload of an ack. Its numbers may still be none
+/// ([`Coordinate::is_valid`]).
 ///
 /// # Errors
 /// It holds none.
@@ -115,7 +115,7 @@ pub fn write_payload(coordinate: &Coordinate, out: &mut Vec<u8>) {
     }
 }
 
-/// What is known of one other node.
+/// The last coordinate and round trips of one peer.
 #[derive(Clone, Debug)]
 struct PeerSamples {
     coordinate: Coordinate,

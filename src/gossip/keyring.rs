@@ -14,7 +14,7 @@ use std::str::FromStr;
 
 use data_encoding::BASE64;
 
-/// Keys of a keyring at most. What nobody can decrypt is tried with each of them.
+/// Keys of a keyring at most. A packet that no key decrypts costs one attempt with each.
 pub const KEYS_MAX: usize = 64;
 
 /// Octets of a keyring file at most: [`KEYS_MAX`] of the longest keys, and much white space.

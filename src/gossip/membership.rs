@@ -2,8 +2,7 @@
 
 use super::pool::Pool;
 
-/// What the names of user events of the LAN pool begin with that carry what users send to all
-/// agents; the name that the user gave follows.
+/// Prefix of the LAN user events that users send to all agents; the user's name for the event follows.
 pub const EVENT_PREFIX: &str = "consul:event:";
 
 /// Name of the user event by which the server that leads tells its datacenter of an election. The

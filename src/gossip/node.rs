@@ -13,11 +13,11 @@ pub type Tags = BTreeMap<String, String>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::FromRepr)]
 #[repr(u8)]
 pub enum State {
-    /// Answers, or nobody says otherwise.
+    /// It answers, or no node says otherwise.
     Alive = 0,
-    /// Somebody had no answer from it.
+    /// It has failed a probe.
     Suspect = 1,
-    /// Nobody had an answer from it for long enough.
+    /// It has not refuted a suspicion in time.
     Dead = 2,
     /// Has said itself that it goes.
     Left = 3,

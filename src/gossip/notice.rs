@@ -8,41 +8,41 @@ use crate::types::Member;
 /// A point in Lamport time.
 pub type LamportTime = u64;
 
-/// What the rest of the agent is told.
+/// A notice for the rest of the agent.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Notice {
     /// A member changed; what it is now, or was if it is forgotten.
     Member(Change, Member),
     /// This node, a witness, has found out whether a member is reachable.
     Verdict(Verdict),
-    /// Somebody told all something.
+    /// A user event has arrived.
     Event(UserEvent),
-    /// Somebody asks for something to be done with the keyring: answer with
+    /// A member asks for a key operation: answer with
     /// [`Input::AnswerKeys`](super::serf::Input::AnswerKeys).
     Keys {
-        /// Name of who asks, as it says itself.
+        /// The name that the sender gives.
         by: Box<str>,
-        /// Whom to answer.
+        /// The query to answer.
         query: QueryId,
         /// What to do.
         operation: KeyOperation,
     },
-    /// A query of this node has an answer, to be told to who asked.
+    /// A query of this node has got an answer.
     Answer {
         /// What [`Input::Query`](super::serf::Input::Query) gave.
         query: QueryId,
-        /// Who answers.
+        /// The node that answered.
         from: Name,
         /// `None` is an acknowledgement.
         payload: Option<Vec<u8>>,
     },
     /// The time for answers to a query of this node is over.
     QueryOver(QueryId),
-    /// The leave has been told to everybody: the agent may stop.
+    /// The leave has spread: the agent may stop.
     LeftPool,
-    /// The admission refused somebody (counted and logged by the driver).
+    /// The admission refused a node (counted and logged by the driver).
     Refused {
-        /// Whom.
+        /// Its name.
         node: String,
         /// Where it is.
         address: SocketAddr,
@@ -53,16 +53,16 @@ pub enum Notice {
     Conflict {
         /// The name.
         node: Name,
-        /// Who has it.
+        /// Address of the node that has it.
         known: SocketAddr,
-        /// Who wants it.
+        /// Address of the node that claims it.
         other: SocketAddr,
     },
     /// One of the Lamport clocks has moved, or a member's address: what a snapshot keeps.
     Remember(Memory),
 }
 
-/// What became of a member.
+/// A change of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
 #[strum(serialize_all = "lowercase")]
 pub enum Change {
@@ -109,7 +109,7 @@ pub struct QueryId {
     pub id: u32,
 }
 
-/// What a key query asks for.
+/// The operation that a key query asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyOperation {
     /// Add a key.
@@ -122,7 +122,7 @@ pub enum KeyOperation {
     List,
 }
 
-/// What a snapshot keeps, one line each.
+/// A record for the snapshot file, one line each.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Memory {
     /// A member is alive at an address.

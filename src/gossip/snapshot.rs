@@ -1,4 +1,4 @@
-//! Whom this node knew and what time it was, kept in a file for a restart.
+//! Keeps the members and the Lamport clocks in a file for a restart.
 //!
 //! Text, one line for each thing that became known, in the format that serf agents keep, so that
 //! the file of a replaced agent serves on: `alive: NAME ADDRESS`, `not-alive: NAME`, `clock: N`,

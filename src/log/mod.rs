@@ -1,4 +1,4 @@
-//! The log as lines: how an event is written, into which files, and who listens to what is written.
+//! Formats log events as lines, and writes them to files and listeners.
 //!
 //! Where events come from, and the agent's own log, are `agent::logging`'s.
 

@@ -1,9 +1,9 @@
-//! Who listens to the log while it is written: each at a level and in a format of its own.
+//! Streams the log to listeners, each at its own level and in its own format.
 //!
 //! **Invariant**: writing the log never waits for a listener. What one does not take in time is
 //! lost to it, and it is told how much.
-//! **Invariant**: while nobody listens, an event that the agent's own log does not want costs what
-//! it costs without this file.
+//! **Invariant**: while there is no listener, an event that the agent's own log does not want costs
+//! what it costs without this file.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,7 +20,7 @@ const LISTENERS_MAX: usize = 16;
 /// Most octets that wait for one listener.
 const WAITING_OCTETS_MAX: usize = 256 * 1024;
 
-/// Why nobody may listen.
+/// A listener is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ListenError {
     /// There are too many already. Safe to retry later.
@@ -28,7 +28,7 @@ pub enum ListenError {
     TooMany,
 }
 
-/// Hands lines to whoever listens. Clones share the listeners.
+/// Hands lines to the listeners. Clones share the listeners.
 #[derive(Clone, Debug, Default)]
 pub struct Monitor {
     shared: Arc<Shared>,
@@ -36,12 +36,12 @@ pub struct Monitor {
 
 #[derive(Debug, Default)]
 struct Shared {
-    /// The rank of the most verbose level that a listener wants; 0 while nobody listens.
+    /// The rank of the most verbose level that a listener wants; 0 while there is no listener.
     wanted: AtomicU8,
     listeners: Mutex<Vec<Arc<Queue>>>,
 }
 
-/// What waits for one listener.
+/// The pending lines of one listener.
 #[derive(Debug)]
 struct Queue {
     level: Level,
@@ -57,7 +57,7 @@ struct LineQueue {
     waker: Option<Waker>,
 }
 
-/// One who listens, until dropped.
+/// A subscription to the log, which ends on drop.
 #[derive(Debug)]
 pub struct Listener {
     monitor: Monitor,
@@ -65,7 +65,7 @@ pub struct Listener {
 }
 
 impl Monitor {
-    /// Lets somebody listen to events of this level and graver ones.
+    /// Adds a listener for events of this level and graver ones.
     ///
     /// # Errors
     /// [`ListenError`].
@@ -86,18 +86,18 @@ impl Monitor {
         Ok(Listener { monitor, queue })
     }
 
-    /// Whether anybody listens to events of this level.
+    /// Whether a listener wants events of this level.
     pub fn wants(&self, level: Level) -> bool {
         rank(level) <= self.shared.wanted.load(Ordering::Relaxed)
     }
 
-    /// The most verbose level that somebody listens to.
+    /// The most verbose level that a listener wants.
     pub fn verbosity(&self) -> Option<Level> {
         let wanted = self.shared.wanted.load(Ordering::Relaxed);
         LEVELS.into_iter().find(|level| rank(*level) == wanted)
     }
 
-    /// Hands an event to those who want it.
+    /// Hands an event to the listeners that want it.
     pub fn publish(&self, event: &Event<'_>) {
         let (mut plain, mut json) = (None, None);
         for queue in lock(&self.shared.listeners).iter() {
@@ -111,7 +111,7 @@ impl Monitor {
         }
     }
 
-    /// Changes who listens, and what is wanted with it.
+    /// Changes the listeners and updates the wanted level.
     fn change<R>(&self, change: impl FnOnce(&mut Vec<Arc<Queue>>) -> R) -> R {
         let mut listeners = lock(&self.shared.listeners);
         let result = change(&mut listeners);
@@ -120,7 +120,7 @@ impl Monitor {
         let before = self.shared.wanted.swap(wanted, Ordering::Relaxed);
         drop(listeners);
         if before != wanted {
-            // Places in the code that log remember whether anybody wants to know.
+            // tracing caches for each call site whether it is enabled.
             tracing_core::callsite::rebuild_interest_cache();
         }
         result
@@ -168,7 +168,7 @@ impl Drop for Listener {
     }
 }
 
-/// What a listener reads where it has missed lines.
+/// Makes the line that tells a listener how many lines it has missed.
 fn gap(lost: u64, format: Format) -> String {
     let event = Event {
         time: Utc::new(clock::since_epoch()),

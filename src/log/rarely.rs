@@ -9,13 +9,13 @@ pub(crate) const INTERVAL: Duration = Duration::from_secs(60);
 /// Names that are kept in mind; beyond them nothing new is told.
 const NAMES_MAX: usize = 1_024;
 
-/// Who was told of in the last minute.
+/// Allows one log line a minute for each name.
 pub(crate) type OncePerMinute = OncePer<{ INTERVAL.as_secs() }>;
 
-/// Who was told of in the last hour.
+/// Allows one log line an hour for each name.
 pub(crate) type OncePerHour = OncePer<3_600>;
 
-/// Who was told of in the last `SECONDS`.
+/// Allows one log line in `SECONDS` for each name.
 #[derive(Debug, Default)]
 pub(crate) struct OncePer<const SECONDS: u64> {
     told: HashMap<String, Duration>,

@@ -75,8 +75,8 @@ impl Metrics {
         metric
     }
 
-    /// The set of metrics of type `T`, made by `register` if nobody has asked for it before: for
-    /// parts of which an agent has several, whose figures differ by a label.
+    /// The set of metrics of type `T`, made by `register` on the first call: for parts of which an
+    /// agent has several, whose figures differ by a label.
     ///
     /// # Panics
     /// Never: what is kept under a type is of that type.
@@ -154,7 +154,7 @@ impl Metrics {
         text
     }
 
-    /// The current figures as Prometheus text 0.0.4, for whoever does not ask for `OpenMetrics`.
+    /// The current figures as Prometheus text 0.0.4, for clients that do not ask for `OpenMetrics`.
     pub fn plain_text(&self) -> String {
         text::to_plain(&self.text())
     }

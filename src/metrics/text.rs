@@ -3,7 +3,7 @@
 //! Only ever sees that text, whose lines are in order: for each family `# HELP`, `# TYPE`, perhaps
 //! `# UNIT`, then its samples. A line that does not fit is left out.
 
-/// What a figure is.
+/// The type of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString)]
 #[strum(serialize_all = "lowercase")]
 pub enum Kind {
@@ -60,8 +60,8 @@ pub(super) fn read(text: &str) -> Vec<Family> {
     families
 }
 
-/// The same figures as Prometheus text 0.0.4: there a family has the name of its samples, and
-/// neither infos nor units exist.
+/// Converts to Prometheus text 0.0.4: there a family has the name of its samples, and neither infos
+/// nor units exist.
 pub(super) fn to_plain(text: &str) -> String {
     let mut plain = String::with_capacity(text.len());
     let mut lines = text.lines().peekable();

@@ -183,7 +183,7 @@ fn low(count: u16) -> u8 {
     count.to_be_bytes()[1]
 }
 
-/// What herald writes is far shorter; a longer length could not be told.
+/// Converts a length to the format's 32 bits; herald's values are far shorter.
 fn length(count: usize) -> u32 {
     u32::try_from(count).expect("nothing that is written is longer than 4 GiB")
 }

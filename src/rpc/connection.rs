@@ -22,7 +22,7 @@ use crate::metrics::GaugeGuard;
 use crate::task::Tasks;
 use crate::tls::Tls;
 
-/// What serves connections; one for all of them.
+/// Serves all connections of a listener.
 pub(super) struct Server {
     pub(super) calls: Calls,
     pub(super) raft: Option<Arc<dyn ConnectionHandler>>,
@@ -186,7 +186,7 @@ impl Server {
     }
 
     fn tell_of_end(&self, peer: SocketAddr) {
-        // Nobody may want to know.
+        // There may be no subscriber.
         let _ = self.ended.send(peer.ip());
     }
 
@@ -200,7 +200,7 @@ impl Server {
     }
 }
 
-/// What a connection is for.
+/// Reads the first octet, which selects the protocol.
 async fn first_octet(connection: &mut impl Octets, deadline: Instant) -> Result<u8, Refusal> {
     let first = timeout_at(deadline, connection.read_u8()).await;
     first

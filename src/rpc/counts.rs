@@ -25,7 +25,7 @@ pub(super) enum Refusal {
     ForeignRaft,
     /// Subscriptions of newer agents.
     Subscribe,
-    /// Nobody serves this first octet.
+    /// No handler serves this first octet.
     Octet,
     /// The certificate is no server's, and only servers may ask for this.
     Role,

@@ -34,7 +34,7 @@ pub use self::pool::{CallError, Pool, PoolConfig};
 pub use self::rotation::{Caller, CallerError, Rotation};
 pub(crate) use self::shares::{Reservation, Share, Shares};
 
-/// What the first octet of a connection asks for.
+/// First octets of a connection, which select its protocol.
 pub mod octet {
     /// Calls, one after the other.
     pub const CALLS: u8 = 0x00;
@@ -59,7 +59,7 @@ pub struct Call<'a> {
     pub method: &'a str,
     /// The request: one value.
     pub body: &'a [u8],
-    /// Who calls.
+    /// The caller's address.
     pub peer: IpAddr,
     /// Whether the caller has shown a certificate of the configured authorities.
     pub verified: bool,
@@ -83,7 +83,7 @@ pub type CallResult = Result<Vec<u8>, Fault>;
 /// A future that a trait object gives.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// What answers calls.
+/// Answers calls.
 pub trait Service: Send + Sync + 'static {
     /// Answers one call. The future is dropped when its stream or connection ends.
     fn call<'a>(&'a self, call: Call<'a>) -> BoxFuture<'a, CallResult>;
@@ -97,7 +97,7 @@ pub trait Octets: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Octets for T {}
 
-/// What serves connections with another first octet than the agent RPC's.
+/// Serves connections with another first octet than the agent RPC's.
 pub trait ConnectionHandler: Send + Sync + 'static {
     /// Serves one connection to its end.
     fn serve(&self, connection: Box<dyn Octets>, peer: SocketAddr) -> BoxFuture<'_, ()>;

@@ -62,12 +62,12 @@ pub(super) struct Source {
     pub(super) answers: Share,
 }
 
-/// What carries calls.
+/// The transport of calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Carrier {
     /// A whole connection: that its peer is gone shows in reading only.
     Connection,
-    /// A stream of a mux, which whoever serves it watches.
+    /// A stream of a mux; its task watches for a reset.
     Stream,
 }
 
@@ -104,7 +104,7 @@ impl Calls {
     pub(super) async fn serve(&self, stream: impl Octets, source: &Source, carrier: Carrier) {
         let mut incoming = ValueReader::new(stream, source.requests.clone());
         let ended = self.answer_all(&mut incoming, source, carrier).await;
-        // Whoever cannot be told any more is gone.
+        // If the shutdown fails, the peer is gone.
         let goodbye = incoming.stream().shutdown();
         drop(tokio::time::timeout(ANSWER_TIMEOUT, goodbye).await);
         if let Err(error) = ended {

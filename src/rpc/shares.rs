@@ -1,7 +1,7 @@
 //! Bounds what all connections hold together, and what those of one address may hold of it, so that
 //! one address cannot take the room of all others.
 //!
-//! **Invariant**: whoever holds a share of an address holds as much of the whole.
+//! **Invariant**: a reservation in the share of an address holds as much of the whole.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -30,7 +30,7 @@ struct Sources {
     sweep_at: usize,
 }
 
-/// The room of one address, or of all who have no bound of their own.
+/// The room of one address, or of all users without a bound of their own.
 #[derive(Clone, Debug)]
 pub(crate) struct Share {
     all: Arc<Semaphore>,
@@ -108,8 +108,8 @@ impl Share {
 
     /// Takes one unit, and waits for it. Cancel-safe.
     pub(crate) async fn hold_one(&self) -> Reservation {
-        // Who waits for the whole already has the place of its address, and the other way round one
-        // address would keep room from others while it waits for itself.
+        // Takes the address's unit first: else an address at its bound would keep room from others
+        // while it waits.
         let of_source = match &self.of_source {
             Some(room) => Some(take_one(room).await),
             None => None,

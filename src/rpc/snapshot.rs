@@ -1,6 +1,6 @@
 //! A connection for one snapshot: a request, and what answers it.
 //!
-//! What a snapshot is, is the service's to say; octets behind the request are thrown away.
+//! The service interprets the request; octets behind the request are thrown away.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Who may be in the LAN pool.
+//! Admission rules of the LAN pool.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -33,7 +33,7 @@ pub struct Lan {
 }
 
 impl Lan {
-    /// The rules as `own` has them, whom others reach at `ip`.
+    /// Makes the rules for the agent `own`, which is reached at `ip`.
     pub fn new(own: &Agent, ip: IpAddr) -> Self {
         Self {
             name: own.node.to_string(),

@@ -1,11 +1,11 @@
-//! Who may be in the WAN pool.
+//! Admission rules of the WAN pool.
 
 use crate::gossip::tags::Server;
 use crate::types::MemberStatus;
 
 use super::{Admission, Candidate, Refusal};
 
-/// The rules of a WAN pool: all who are there are servers.
+/// The rules of a WAN pool: all live members are servers.
 ///
 /// Of whatever kind: nothing is replicated between datacenters.
 #[derive(Clone, Copy, Debug)]

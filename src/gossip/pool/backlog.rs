@@ -1,8 +1,8 @@
 //! Messages that wait while the socket is emptied, so that answers to pings never wait behind
 //! them.
 //!
-//! Two stacks, as members expect: what says that somebody lives goes first, and the newest before
-//! older ones, whose news it often replaces. A full stack drops what comes.
+//! Two stacks, as members expect: alive messages go first, and the newest before older ones, whose
+//! news it often replaces. A full stack drops what comes.
 
 use std::net::SocketAddr;
 
@@ -31,7 +31,7 @@ struct QueuedMessage {
 }
 
 impl Backlog {
-    /// Whether `message` can wait: nobody measures the time until it is answered.
+    /// Whether `message` can wait: its sender does not time an answer.
     pub(super) fn takes(message: &Message<'_>) -> bool {
         match message {
             Message::Ping(_)

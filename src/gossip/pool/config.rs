@@ -32,7 +32,8 @@ pub struct Config {
     pub scope: Scope,
     /// Address and port to listen on, UDP and TCP. Port 0 takes a free one.
     pub bind: SocketAddr,
-    /// Who this node is; a port of 0 in its address stands for the one that was bound.
+    /// Name, address and tags of this node; a port of 0 in its address stands for the one that was
+    /// bound.
     pub own: Own,
     /// Timing of membership. What the layers around a packet add is taken off its
     /// `packet_octets_max` here.

@@ -24,7 +24,7 @@ pub(super) enum Reason {
     Send,
 }
 
-/// What became of a stream.
+/// The outcome of an inbound stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub(super) enum StreamEnd {

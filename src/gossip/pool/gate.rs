@@ -9,7 +9,7 @@ use crate::types::Network;
 
 /// Asks the networks, then the admission.
 pub(super) struct Gate {
-    /// Who decides about whoever is in an allowed network.
+    /// Decides about the nodes in allowed networks.
     pub(super) inner: Arc<dyn Admission>,
     /// The networks; none for all.
     pub(super) allowed: Vec<Network>,

@@ -14,15 +14,15 @@ use super::shared::Shared;
 use crate::gossip::serf::SavedState;
 use crate::gossip::transport::resolve;
 
-/// Shortest pause before somebody is joined again who was too busy.
+/// Shortest pause before a busy agent is tried again.
 const BUSY_PAUSE: Duration = Duration::from_millis(750);
 
-/// Whom to join: a name or address with an optional port (`10.0.0.1`, `[::1]:8301`,
+/// An agent to join: a name or address with an optional port (`10.0.0.1`, `[::1]:8301`,
 /// `agent.example:8301`), the pool's own port being the default. What stands before a `/` is the
 /// name of the node that is expected there, for people to read.
 pub type Target = String;
 
-/// What became of a join.
+/// The result of a join.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JoinOutcome {
     /// Agents that were reached.
@@ -31,13 +31,13 @@ pub struct JoinOutcome {
     pub failed: Vec<(Target, JoinFailure)>,
 }
 
-/// Nobody was reached in as many attempts as there may be. Nothing was changed.
+/// No agent was reached within the allowed attempts. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("no agent joined in {attempts} attempts, the last one: {}", reasons(.failed))]
 pub struct RetryError {
     /// Attempts that were made.
     pub attempts: u32,
-    /// Whom the last of them did not reach, and why.
+    /// The targets that the last attempt did not reach, each with its reason.
     pub failed: Vec<(Target, JoinFailure)>,
 }
 
@@ -110,13 +110,13 @@ pub(super) async fn rejoin(shared: Arc<Shared>, remembered: SavedState) {
 
 /// Keeps trying to join `targets` until one is reached; how many were.
 ///
-/// `interval` is the time between the end of an attempt and the next one, at most about a second where
-/// somebody was too busy to answer, as when many agents start together; `attempts_max` of 0 is
-/// for ever. Each attempt that fails is told in the log; what came of all of them is for the caller
-/// to tell.
+/// `interval` is the time between the end of an attempt and the next one, at most about a second
+/// where a target was too busy to answer, as when many agents start together; `attempts_max` of 0
+/// is for ever. Each attempt that fails is told in the log; what came of all of them is for the
+/// caller to tell.
 ///
 /// # Errors
-/// Nobody was reached in `attempts_max` attempts.
+/// No target was reached in `attempts_max` attempts.
 pub async fn retry_join(
     pool: &Pool,
     targets: &[Target],
@@ -145,8 +145,8 @@ pub async fn retry_join(
     }
 }
 
-/// Time until the next attempt, after one that failed so. Those who were turned away together come
-/// back one after the other.
+/// Time until the next attempt, after one that failed so. Jitter spreads the agents that were
+/// turned away together.
 fn pause(interval: Duration, failed: &[(Target, JoinFailure)]) -> Duration {
     let closed = |(_, failure): &(Target, JoinFailure)| matches!(failure, JoinFailure::Closed(_));
     if !failed.iter().any(closed) {

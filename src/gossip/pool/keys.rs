@@ -13,7 +13,7 @@ use crate::gossip::serf::{Input, KeyAnswer, KeyOperation, QueryId};
 /// Answer where packets are not encrypted; peers send the same text.
 const NO_KEYRING: &str = "No keyring to modify (encryption not enabled)";
 
-/// The same for a list.
+/// Answer to a list query where packets are not encrypted.
 const EMPTY_KEYRING: &str = "Keyring is empty (encryption not enabled)";
 
 /// Answer to one query too many.
@@ -31,7 +31,7 @@ pub struct KeyReport {
     pub answers: Vec<(String, KeyAnswer)>,
 }
 
-/// What the answers say. One that cannot be read counts as an answer that says so.
+/// Decodes the answers to a key query. One that cannot be read counts as an answer that says so.
 pub(super) fn report(asked: QueryAnswers) -> KeyReport {
     let answers = asked.answers.into_iter();
     let mut answers: Vec<_> = answers
@@ -48,7 +48,7 @@ pub(super) fn report(asked: QueryAnswers) -> KeyReport {
     }
 }
 
-/// One operation for the keyring of this node, and whom to answer.
+/// One operation for the keyring of this node, and the query to answer.
 pub(super) type Operation = (QueryId, KeyOperation);
 
 /// Does operations one after the other: each works on what the one before left, and has its file

@@ -6,7 +6,7 @@
 //! the other's.
 //!
 //! **Invariant**: only the driver changes the protocol's state. Others look into it for an instant
-//! (coordinates, figures), under a lock that nobody holds while waiting.
+//! (coordinates, figures), under a lock that no task holds while waiting.
 //!
 //! **Invariant**: once a leave has been told, or the agent stops, the pool answers nothing more.
 
@@ -90,7 +90,7 @@ pub struct Pool {
 }
 
 impl Pool {
-    /// Binds the sockets and starts the pool; joins nobody but those that the snapshot knows.
+    /// Binds the sockets and starts the pool; joins only the members that the snapshot knows.
     ///
     /// # Errors
     /// [`StartError`].
@@ -132,7 +132,7 @@ impl Pool {
         self.shared.changed.subscribe()
     }
 
-    /// User events from now on. Who is too slow misses the oldest.
+    /// User events from now on. A slow receiver misses the oldest.
     pub fn events(&self) -> broadcast::Receiver<UserEvent> {
         self.shared.events.subscribe()
     }
@@ -144,7 +144,7 @@ impl Pool {
         join::join(&self.shared, targets, ignore_old).await
     }
 
-    /// Tells everybody that this node goes, and waits until they have been told.
+    /// Announces that this node leaves, and waits until that has spread.
     ///
     /// # Errors
     /// The agent is stopping already.
@@ -155,7 +155,7 @@ impl Pool {
     /// Declares that a failed member has left; `prune` forgets it at once.
     ///
     /// # Errors
-    /// Nobody has that name.
+    /// No member has that name.
     pub async fn force_leave(&self, node: &str, prune: bool) -> Result<(), PoolError> {
         let node = node.to_owned();
         let forced = self.apply(Input::ForceLeave { node, prune });
@@ -215,17 +215,18 @@ impl Pool {
         self.shared.protocol().coordinate_of(name)
     }
 
-    /// Whether anybody has told that an agent of this name, which is no member now, was one.
+    /// Whether this name is known as that of a former member.
     pub fn was_member(&self, name: &str) -> bool {
         self.shared.protocol().was_member(name)
     }
 
-    /// Whether nobody has been heard for so long that this agent is cut off, if anybody is there.
+    /// Whether no member has been heard for so long that this agent is cut off, or alone.
     pub fn is_silent(&self) -> bool {
         self.shared.protocol().swim().is_silent(self.shared.now())
     }
 
-    /// Subscribes to this server's verdicts on who is reachable. A slow receiver misses the oldest.
+    /// Subscribes to this server's verdicts on which members are reachable. A slow receiver misses
+    /// the oldest.
     pub fn verdicts(&self) -> broadcast::Receiver<Verdict> {
         self.shared.verdicts.subscribe()
     }

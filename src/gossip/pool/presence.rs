@@ -1,6 +1,6 @@
 //! Whether members are there that would keep two pools apart.
 //!
-//! A list of members shows an agent as alive for a while after it was stopped. Before somebody is
+//! A list of members shows an agent as alive for a while after it was stopped. Before a join is
 //! refused because of it, the agent itself is asked.
 
 use std::net::SocketAddr;
@@ -59,7 +59,7 @@ pub(super) async fn absent(shared: &Shared, nodes: &[NodeState<'_>]) -> Vec<Stri
     absent
 }
 
-/// The name again if nobody of that name answers at `address`.
+/// Returns `name` if no node of that name answers at `address`.
 async fn is_absent(shared: &Shared, name: String, address: SocketAddr) -> Option<String> {
     // A node that may not be called is believed to be there.
     if !is_allowed(&shared.allowed, address.ip()) {

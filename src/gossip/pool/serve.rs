@@ -86,7 +86,7 @@ async fn serve(shared: &Shared, mut stream: TcpStream, from: SocketAddr) -> Stre
             };
             StreamMessage::Ack(ack).to_octets()
         }
-        // Who is meant is not here: nobody answers, as over packets.
+        // A ping for another node gets no answer, as over UDP.
         Ok(StreamMessage::Ping(_)) => return StreamEnd::Served,
         Ok(StreamMessage::User(_)) => {
             let _ = shared.commands.send(Command::User(from, content)).await;

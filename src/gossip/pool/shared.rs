@@ -1,4 +1,4 @@
-//! What the tasks of a pool share.
+//! State and commands that the tasks of a pool share.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -86,11 +86,11 @@ impl RemoteState {
 pub(super) struct QueryAnswers {
     /// Members that were asked.
     pub(super) members: usize,
-    /// Who answered, and what.
+    /// Sender and payload of each answer.
     pub(super) answers: Vec<(Name, Vec<u8>)>,
 }
 
-/// What the tasks of a pool share.
+/// State that the tasks of a pool share.
 pub(super) struct Shared {
     pub(super) scope: Scope,
     /// Where it listens.

@@ -2,12 +2,12 @@
 
 use super::LamportTime;
 
-/// How far ahead a time may be and still be believed. Nobody says that many things while another
-/// hears nothing; a time from further off would only wear the clock out.
+/// How far ahead a time may be and still be believed. No node misses that many messages; a time
+/// from further off would only wear the clock out.
 const AHEAD_MAX: u64 = 1 << 32;
 
 /// The latest time that a node which joins takes over from the pool: all members have it, however
-/// it came about, and whoever stayed behind would neither hear the others nor be heard.
+/// it came about, and a node that stayed behind would neither hear the others nor be heard.
 const JOIN_MAX: u64 = 1 << 62;
 
 /// A clock that moves with what is said and heard. Starts at 1.
@@ -31,8 +31,8 @@ impl Clock {
         time
     }
 
-    /// Moves past a time that somebody has used. `false`, and nothing is changed, if it is too far
-    /// ahead to be true.
+    /// Moves past a time that another node has used. `false`, and nothing is changed, if it is too
+    /// far ahead to be true.
     pub(super) fn witness(&mut self, time: LamportTime) -> bool {
         if time > self.0.saturating_add(AHEAD_MAX) {
             return false;

@@ -14,7 +14,7 @@ const OCTETS_MAX: usize = 4 << 20;
 /// Octets that an event takes besides name and payload, about.
 const OVERHEAD: usize = 64;
 
-/// What was told at one time.
+/// The events of one Lamport time.
 #[derive(Debug)]
 pub(super) struct Slot {
     pub(super) time: LamportTime,

@@ -1,4 +1,4 @@
-//! Names of those who once were members, as far as anybody has told.
+//! Names of former members, as far as this node has heard of them.
 
 use std::collections::HashSet;
 

@@ -14,14 +14,14 @@ const KEPT: Duration = Duration::from_secs(5 * 60);
 const EACH_MEMBER: usize = 4;
 const LEAST: usize = 1_024;
 
-/// What a node means to do. Of two at one time, leaving wins.
+/// A node's intent to join or to leave. Of two at one time, leaving wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Intent {
     Join,
     Leave,
 }
 
-/// How many of something are kept that anybody can name, where there are so many members.
+/// Bounds a table whose names peers choose, in a pool of `members`.
 pub(super) fn capacity(members: usize) -> usize {
     members.saturating_mul(EACH_MEMBER).max(LEAST)
 }
@@ -29,7 +29,7 @@ pub(super) fn capacity(members: usize) -> usize {
 #[derive(Debug, Default)]
 pub(super) struct Intents {
     newest: BTreeMap<Name, (LamportTime, Intent, Time)>,
-    /// The same by age.
+    /// The names in `newest`, ordered by age.
     ages: BTreeSet<(Time, Name)>,
 }
 

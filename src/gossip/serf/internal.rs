@@ -1,13 +1,13 @@
-//! What the pool asks of itself, in queries whose names begin with `_serf_`.
+//! The pool's internal queries, whose names begin with `_serf_`.
 
 use super::members::Record;
 use super::message::{MessageError, body_of};
 use super::{KeyAnswer, KeyOperation, Query, meta};
 use crate::msgpack::{Writer, read_map};
 
-/// Whether anybody is there: the acknowledgement is all.
+/// Asks only for an acknowledgement.
 pub(super) const PING: &str = "_serf_ping";
-/// Where somebody of a name is, for a node whose name another uses.
+/// Asks for the address of a node whose name is in conflict.
 pub(super) const CONFLICT: &str = "_serf_conflict";
 const INSTALL: &str = "_serf_install-key";
 const USE: &str = "_serf_use-key";
@@ -31,7 +31,7 @@ impl<E: Into<MessageError>> From<E> for KeyAnswerError {
 }
 
 impl Query {
-    /// The query that has every member do something with its keys; acknowledged by nobody, with
+    /// The query that has every member do something with its keys; without acknowledgements, with
     /// the default time for answers. Payloads of answers are read by [`KeyAnswer::decode`].
     pub fn keys(operation: &KeyOperation, relay_factor: u8) -> Self {
         let (name, key): (_, &[u8]) = match operation {
@@ -55,7 +55,7 @@ impl Query {
     }
 }
 
-/// What a key query asks for; `None` for another query.
+/// Decodes the operation of a key query; `None` for another query.
 ///
 /// # Errors
 /// It is a key query without a key request.
@@ -76,7 +76,7 @@ pub(super) fn key_operation(
     }))
 }
 
-/// The payload that tells where a node is; without one that nobody is known.
+/// Encodes the answer to a conflict query: the member, or nil if it is unknown.
 pub(super) fn conflict_answer(record: Option<&Record>) -> Vec<u8> {
     let mut payload = vec![CONFLICT_ANSWER];
     let mut writer = Writer::old(&mut payload);

@@ -1,5 +1,4 @@
-//! What stands on the membership protocol: everything that is remembered, and when something of it
-//! is due.
+//! State and timers of the layer above the membership protocol.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -26,7 +26,7 @@ pub(super) struct Record {
     pub(super) gone: Time,
 }
 
-/// What a leave intent led to.
+/// The effect of a leave intent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LeaveEffect {
     /// It is older than what is known.
@@ -131,7 +131,7 @@ pub(super) struct Members {
     records: BTreeMap<Name, Record>,
     /// How many members are at each address.
     addresses: HashMap<SocketAddr, u32>,
-    /// Who came last with each node id.
+    /// The member that joined last with each node id.
     ids: HashMap<String, Name>,
     /// Leaving members that are to be forgotten, and when; each waits equally long.
     prunes: VecDeque<(Time, Name)>,
@@ -228,8 +228,7 @@ impl Members {
         displaced
     }
 
-    /// Notes that a member has come with its node id; another one that has the same and is alive, as
-    /// far as anybody knows.
+    /// Records the node id of a member that has joined. Returns another live member with that id.
     pub(super) fn take_id(&mut self, name: &Name) -> Option<Name> {
         let id = self.get(name)?.id()?.to_owned();
         let before = self.ids.insert(id, name.clone())?;

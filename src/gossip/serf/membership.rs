@@ -1,4 +1,4 @@
-//! What the layer does where members come, go, or say that they will.
+//! Handles joins, leaves and failures of members, and their intents.
 
 use std::time::Duration;
 
@@ -192,9 +192,9 @@ impl Layer {
         self.left(name, effect, actions);
     }
 
-    /// Moves the clock past a leave of this node that others know of. Whoever learned of it by a
-    /// push/pull counts it as one later than it was said: a join at that time would lose to it, and
-    /// this node stay `leaving` there for good.
+    /// Moves the clock past a leave of this node that others know of. A peer that learned of it by
+    /// a push/pull counts it as one later than it was said: a join at that time would lose to it,
+    /// and this node stay `leaving` there for good.
     fn heard_of_own_leave(&mut self, time: LamportTime) {
         self.clock.witness(time.saturating_add(1));
     }
@@ -247,7 +247,7 @@ impl Layer {
         Ok(())
     }
 
-    /// Forgets who has been gone for long enough.
+    /// Forgets members that have been gone for long enough.
     pub(super) fn reap(&mut self, now: Time, actions: &mut Actions) {
         self.intents.expire(now);
         let limit = self.config.reconnect_timeout;
@@ -271,8 +271,8 @@ impl Layer {
         }
     }
 
-    /// Now and then tries to reach somebody who has failed: all members together about as often
-    /// as one alone would, if they are many.
+    /// Now and then tries to reach a failed member: all members together about as often as one
+    /// alone would, if they are many.
     pub(super) fn reconnect(&mut self, actions: &mut Actions) {
         use rand::RngExt;
 
@@ -333,7 +333,7 @@ impl Layer {
         }
     }
 
-    /// Has an intent told to all, if there is anybody.
+    /// Broadcasts an intent, if there is another live member.
     fn spread(&mut self, key: Option<Name>, intent: &Message<'_>) {
         let gone = |status| matches!(status, MemberStatus::Failed | MemberStatus::Left);
         let mut others =

@@ -85,7 +85,7 @@ pub(super) struct Query<'a> {
     pub(super) id: u32,
     /// Where answers go to.
     pub(super) address: SocketAddr,
-    /// Who asks; empty if an old peer does not say.
+    /// Name of the sender; empty if an old peer does not say.
     pub(super) source: &'a str,
     /// Each with its type octet, never empty.
     pub(super) filters: Vec<&'a [u8]>,
@@ -96,7 +96,7 @@ pub(super) struct Query<'a> {
     pub(super) payload: &'a [u8],
 }
 
-/// What one node answers.
+/// One node's answer to a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Answer<'a> {
     pub(super) time: LamportTime,

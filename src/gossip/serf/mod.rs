@@ -1,5 +1,5 @@
-//! What members are to each other beyond living: tags, intents to join and leave in the order of
-//! Lamport time, user events, queries, coordinates (as serf's agents speak them).
+//! The layer above failure detection: tags, intents to join and leave in the order of Lamport time,
+//! user events, queries, coordinates (as serf's agents speak them).
 //!
 //! Pure like [`super::swim`], which it owns and stands on as its delegate: [`Serf`] takes inputs
 //! and hands what belongs below to `swim`; what comes up from there goes to the `Layer`. `message`,
@@ -192,7 +192,7 @@ impl Serf {
         self.layer.advance_departure(now, actions);
     }
 
-    /// Whether anybody has told that a node of this name, which is no member now, was one.
+    /// Whether this name is known as that of a former member.
     pub fn was_member(&self, name: &str) -> bool {
         self.layer.former.contains(name)
     }
@@ -216,7 +216,7 @@ impl Serf {
     /// Whether what the other side of a push/pull knows may be taken in.
     ///
     /// # Errors
-    /// Somebody there speaks other versions, or the other side joins and may not.
+    /// A node there speaks other versions, or the other side joins and may not.
     pub fn validate_exchange(&mut self, remote: &PushPull<'_>) -> Result<(), SerfError> {
         Ok(self.swim.validate_exchange(remote, &mut self.layer)?)
     }

@@ -1,4 +1,4 @@
-//! What goes into the layer and what comes out of it.
+//! Inputs, outcomes and errors of the layer.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -21,14 +21,14 @@ pub struct KeyAnswer {
     pub primary: String,
 }
 
-/// What is asked of all members.
+/// A query to the members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Query {
     /// What it is called; names that begin with `_serf_` are for the pool itself.
     pub name: String,
     /// What it carries.
     pub payload: Vec<u8>,
-    /// Who is asked; empty for all.
+    /// Names of the nodes that are asked; empty for all.
     pub nodes: Vec<String>,
     /// Whether each is to acknowledge at once.
     pub acknowledge: bool,
@@ -38,15 +38,15 @@ pub struct Query {
     pub timeout: Option<Duration>,
 }
 
-/// What comes in.
+/// An input of the protocol.
 #[derive(Debug)]
 pub enum Input<'a> {
     /// A packet, the result of a stream ping, or work for a witness: it goes straight to `swim`.
     /// Exchanges, ticks, updates and leaves concern this layer too, and have their own variants.
     Swim(swim::Input<'a>),
-    /// The other side of a push/pull, whoever began it.
+    /// The other side of a push/pull, whichever side began it.
     Exchanged {
-        /// Who is there.
+        /// The peer's address.
         from: SocketAddr,
         /// What it knows.
         remote: PushPull<'a>,
@@ -70,7 +70,7 @@ pub enum Input<'a> {
     Query(Query),
     /// Answer of this node to [`Notice::Keys`](super::Notice::Keys).
     AnswerKeys {
-        /// Who asked.
+        /// The query to answer.
         query: QueryId,
         /// The answer.
         answer: KeyAnswer,
@@ -86,7 +86,7 @@ pub enum Input<'a> {
     },
 }
 
-/// What an input led to, besides [`Actions`](crate::gossip::actions::Actions).
+/// The result of an input, besides [`Actions`](crate::gossip::actions::Actions).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// Nothing to say.
@@ -115,7 +115,7 @@ pub enum SerfError {
     /// A query is too long.
     #[error("query exceeds limit of 1024 bytes")]
     Query,
-    /// Nobody has that name.
+    /// No member has that name.
     #[error("no node found with name {0:?}")]
     Unknown(String),
     /// Too many queries of this node wait for answers.
@@ -129,7 +129,7 @@ pub enum SerfError {
     Leaving,
 }
 
-/// Who this node is, in its pool.
+/// This node's identity in its pool.
 #[derive(Clone, Debug)]
 pub struct Own {
     /// Name in the pool.
@@ -140,7 +140,7 @@ pub struct Own {
     pub tags: Tags,
 }
 
-/// What is known from before the start.
+/// Members and clocks from before a restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SavedState {
     /// Members that were alive, with their addresses.

@@ -20,8 +20,8 @@ const EACH_TIME_MAX: usize = 1_024;
 /// Type octets of filters.
 const FILTER_NODES: u8 = 0;
 const FILTER_TAG: u8 = 1;
-/// Filters of one query, octets of the expression of one, and octets that it may take compiled. With
-/// more the query is for nobody: one packet must not keep the pool busy.
+/// Filters of one query, octets of the expression of one, and octets that it may take compiled.
+/// With more the query matches no node: one packet must not keep the pool busy.
 const FILTERS_MAX: usize = 16;
 const EXPRESSION_OCTETS_MAX: usize = 1_024;
 const COMPILED_OCTETS_MAX: usize = 1 << 16;
@@ -67,7 +67,7 @@ impl RecentQueries {
     }
 }
 
-/// Whether this node is among those who are asked. A filter that cannot be read matches nobody.
+/// Whether the filters of a query match this node. A filter that cannot be read matches no node.
 pub(super) fn is_asked(filters: &[&[u8]], own: &str, tags: &Tags) -> bool {
     let mut all = filters.iter();
     filters.len() <= FILTERS_MAX && all.all(|filter| matches(filter, own, tags).unwrap_or(false))
@@ -137,7 +137,7 @@ impl InboundQueries {
         self.0.push_back((query, asker));
     }
 
-    /// Who asked, once and before it is too late.
+    /// Removes a query and returns its sender, unless its deadline has passed.
     pub(super) fn take(&mut self, query: QueryId, now: Time) -> Option<Asker> {
         self.0.retain(|(_, asker)| now <= asker.deadline);
         let place = self.0.iter().position(|(known, _)| *known == query)?;

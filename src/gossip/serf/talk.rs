@@ -1,4 +1,4 @@
-//! What the layer does with messages, events and queries.
+//! Handles messages, user events and queries.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -217,7 +217,7 @@ impl Layer {
         }
     }
 
-    /// Sends what became of a key query to who asked, if that is of use still.
+    /// Answers a key query, unless its deadline has passed.
     pub(super) fn answer_keys(
         &mut self,
         now: Time,
@@ -254,7 +254,7 @@ impl Layer {
             let own = self.name.clone();
             return self.deliver(now, query, &own, payload, actions);
         };
-        // Whoever asks is a member; answers that went anywhere would be a weapon.
+        // Answers go only to members: else a forged query could flood any address.
         if !self.members.is_address(to) {
             tracing::trace!(%to, "query of somebody who is no member is not answered");
             return;
@@ -316,7 +316,7 @@ impl Layer {
         self.deliver(now, query, &Name::from(answer.from), payload, actions);
     }
 
-    /// Tells who asked, once for each member.
+    /// Reports an answer to a query of this node, once for each member.
     fn deliver(
         &mut self,
         now: Time,

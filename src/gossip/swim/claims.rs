@@ -1,5 +1,5 @@
 //! Names that are claimed from another address: a node that was started anew elsewhere, another
-//! machine in its place, or a second one that nobody meant to have that name.
+//! machine in its place, or a second one that got the name by mistake.
 //!
 //! The node that is known is asked whether it is still there. If its host refuses, or nothing comes
 //! for a second, the claim holds at once. If it answers, the newcomer stays out, and both hear of
@@ -50,7 +50,7 @@ struct Claim {
     quiet_until: Time,
 }
 
-/// A node that is asked whether it is still there, though nobody claims its name.
+/// A node that is asked whether it is still there, though no other node claims its name.
 #[derive(Clone, Debug)]
 struct Challenge {
     name: Name,
@@ -73,7 +73,7 @@ impl Claims {
         waiting.map(|(_, until)| until).chain(challenges).min()
     }
 
-    /// Gives everybody who is waited for `time` more.
+    /// Extends all running deadlines by `time`.
     pub(super) fn postpone(&mut self, time: Duration) {
         let waiting = self.all.values_mut().filter_map(|it| it.waiting.as_mut());
         let challenges = self
@@ -112,7 +112,7 @@ impl Claims {
         claims.find_map(|(key, claim)| waits(claim).then(|| key.clone()))
     }
 
-    /// Ends the challenge that a ping was sent for; whom it was about.
+    /// Ends the challenge that a ping was sent for, and returns the node's name.
     fn end_challenge(&mut self, sequence: u32) -> Option<Name> {
         let place =
             (self.challenges.iter()).position(|challenge| challenge.sequence == sequence)?;
@@ -241,7 +241,7 @@ impl Swim {
         }
     }
 
-    /// A stream to the node that has a name was refused: nobody is there any more.
+    /// A stream to the node that has a name was refused: the node is gone.
     pub(super) fn known_refused(&mut self, turn: &mut Turn<'_>, sequence: u32) {
         if let Some(key) = self.claims.find(sequence) {
             self.hand_over(turn, &key);
@@ -281,7 +281,7 @@ impl Swim {
         claims.any(|claim| claim.refused && *claim.node.name == *name)
     }
 
-    /// Looks again at who was refused the name of a node that does not answer now.
+    /// Reconsiders the refused claims on the name of a node that does not answer now.
     pub(super) fn reconsider(&mut self, turn: &mut Turn<'_>, slot: Slot) {
         let Some(record) = self.members.get(slot) else {
             return;

@@ -1,4 +1,4 @@
-//! What the membership protocol tells the layer above, and asks it.
+//! The interface between the membership protocol and the layer above.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -7,8 +7,8 @@ use super::{Node, Room, State, Verdict};
 use crate::gossip::actions::{Actions, Time};
 use crate::gossip::admission::Refusal;
 
-/// What happened to other nodes, for the layer above. Called in the order in which it happened;
-/// what this node does to itself raises none.
+/// An event about other nodes, for the layer above. Called in the order in which it happened; what
+/// this node does to itself raises none.
 #[derive(Clone, Copy, Debug)]
 pub enum Event<'a> {
     /// A node came alive that was unknown, dead or gone.
@@ -19,16 +19,16 @@ pub enum Event<'a> {
     Left(&'a Node),
     /// A node that is alive says something else of itself.
     Updated(&'a Node),
-    /// Somebody else uses the name of `known`, from another address. Nothing was changed.
+    /// Another node uses the name of `known`, from another address. Nothing was changed.
     Conflict {
-        /// Who has the name.
+        /// The node that has the name.
         known: &'a Node,
         /// Where the other one is.
         other: SocketAddr,
     },
     /// A direct ping was answered, with what the other's layer above added.
     RoundTrip {
-        /// Who answered.
+        /// The node that answered.
         node: &'a Node,
         /// Time between ping and answer.
         time: Duration,
@@ -42,16 +42,16 @@ pub enum Event<'a> {
         /// The message.
         octets: &'a [u8],
     },
-    /// The admission refused somebody.
+    /// The admission refused a node.
     Refused {
-        /// Whom.
+        /// Its name.
         node: &'a str,
         /// Where it is.
         address: SocketAddr,
         /// Why.
         refusal: &'a Refusal,
     },
-    /// This node's leave has been sent as often as it will be (or there is nobody to tell).
+    /// This node's leave has been sent as often as it will be (or there is no other live node).
     LeaveSpread,
 }
 
@@ -86,7 +86,7 @@ pub trait Delegate {
     fn merge_state(&mut self, now: Time, join: bool, octets: &[u8], actions: &mut Actions);
 }
 
-/// One input being handled: when, and who is told what comes of it.
+/// The context of one input: its time, the delegate, and the resulting actions.
 pub(super) struct Turn<'a> {
     pub(super) now: Time,
     pub(super) delegate: &'a mut dyn Delegate,

@@ -1,4 +1,4 @@
-//! Packets: what goes to whom, and what rides along.
+//! Fills and sends packets, with the broadcasts that fit.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -9,12 +9,12 @@ use super::{LeavePhase, Room, State, Swim};
 use crate::gossip::actions::Time;
 use crate::gossip::wire::{Message, Versions};
 
-/// Who gets a packet.
+/// The receiver of a packet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Receiver {
     pub(super) address: SocketAddr,
-    /// Whether it is a member. Others, who may not be who they say they are, get the bare message:
-    /// nobody is to be flooded with the help of this node.
+    /// Whether it is a member. Other addresses may be forged and get the bare message, so that this
+    /// node amplifies no flood.
     pub(super) member: bool,
 }
 
@@ -90,7 +90,7 @@ impl Swim {
     }
 
     /// An address as it is meant: old peers say port 0 where they mean the pool's own port. `None`
-    /// if it can be nobody's.
+    /// if no node can have it.
     pub(super) fn complete(&self, address: SocketAddr) -> Option<SocketAddr> {
         let ip = address.ip().to_canonical();
         let port = match address.port() {

@@ -20,7 +20,7 @@ pub(super) type Slot = usize;
 /// Where this node itself stands.
 pub(super) const OWN: Slot = 0;
 
-/// What the protocol keeps of a node.
+/// The protocol's record of a node.
 #[derive(Clone, Debug)]
 pub(super) struct Record {
     pub(super) node: Node,
@@ -39,7 +39,7 @@ pub(super) struct Record {
 }
 
 impl Record {
-    /// A node that nobody has spoken for yet.
+    /// Makes a record that counts as dead until an alive message is accepted.
     pub(super) fn new(node: Node, now: Time) -> Self {
         Self {
             node,
@@ -81,9 +81,9 @@ pub(super) struct Members {
     /// Slots by the hash of their names, which only the records hold.
     by_name: HashTable<Slot>,
     hasher: RandomState,
-    /// Whom gossip may go to, in no order.
+    /// Nodes that gossip may go to, in no order.
     targets: Vec<Slot>,
-    /// Whom probes go to, in this order from `cursor` on; the dead stand in it too.
+    /// Nodes that probes go to, in this order from `cursor` on; the dead stand in it too.
     ring: Vec<Slot>,
     cursor: usize,
     gone: BTreeSet<(Time, Slot)>,
@@ -233,7 +233,7 @@ impl Members {
         }
     }
 
-    /// Whether somebody's word confirms a running suspicion; `None` if none runs.
+    /// Whether an accusation by `from` confirms a running suspicion; `None` if none runs.
     pub(super) fn confirm(&mut self, slot: Slot, from: &str) -> Option<bool> {
         let suspicion = self.get_mut(slot)?.suspicion.as_deref_mut()?;
         let before = suspicion.deadline();
@@ -262,8 +262,8 @@ impl Members {
         }
     }
 
-    /// Draws up to `count` different nodes that suit, into `chosen`. Those who died longer than
-    /// `dead_for` ago are none.
+    /// Draws up to `count` different nodes that suit, into `chosen`. Skips nodes that died longer
+    /// than `dead_for` ago.
     pub(super) fn choose(
         &mut self,
         random: &mut SmallRng,
@@ -291,7 +291,7 @@ impl Members {
         }
     }
 
-    /// Whose turn it is to be probed. After a whole round, those who have been dead or gone for
+    /// Whose turn it is to be probed. After a whole round, nodes that have been dead or gone for
     /// longer than `dead_for` are forgotten, and the order is drawn anew.
     pub(super) fn next_turn(
         &mut self,
@@ -357,7 +357,7 @@ impl Members {
         }
     }
 
-    /// Closes the gap at `turn` such that nobody's turn is skipped or comes twice in this round.
+    /// Closes the gap at `turn` such that no node's turn is skipped or comes twice in this round.
     fn leave_ring(&mut self, mut turn: usize) {
         if turn < self.cursor {
             self.cursor -= 1;

@@ -53,7 +53,7 @@ impl Swim {
     /// Whether what the other side knows may be taken in.
     ///
     /// # Errors
-    /// Somebody there speaks other versions, or the other side joins and may not.
+    /// A node there speaks other versions, or the other side joins and may not.
     pub fn validate_exchange(
         &self,
         remote: &PushPull<'_>,
@@ -95,8 +95,7 @@ impl Swim {
             match State::from_repr(node.state) {
                 Some(State::Alive) => self.alive(turn, &claim(node)),
                 Some(State::Left) => self.dead(turn, &accusation(node.name)),
-                // Somebody whom the other side takes for dead may live: it is given the time to
-                // say so.
+                // A node that the other side takes for dead may live: it is given the time to say so.
                 Some(State::Suspect | State::Dead) => self.suspect(turn, &accusation(&own)),
                 None => {}
             }
@@ -128,7 +127,7 @@ impl Swim {
         }
     }
 
-    /// Opens a stream for the exchange with somebody.
+    /// Opens a stream for the exchange with a random live node.
     pub(super) fn push_pull(&mut self, turn: &mut Turn<'_>) {
         let every = self.config.push_pull_every(self.len());
         self.schedule.push_pull = every.map(|every| turn.now + every);
@@ -188,7 +187,7 @@ impl Swim {
     }
 }
 
-/// What the other side says of a node that it takes for alive.
+/// Makes the alive message for a node of a push/pull.
 fn claim<'a>(node: &NodeState<'a>) -> Alive<'a> {
     Alive {
         incarnation: node.incarnation,

@@ -4,10 +4,10 @@
 //! Pure: time comes in with each input, randomness from a seed, and what is to be done goes out in
 //! [`Actions`]. What the layer above adds goes through [`Delegate`].
 //!
-//! `rumours` is the state machine of what nodes say of each other, `merge` of what they exchange
-//! over streams; `probe` finds out who answers; `claims` decides between two that have one name;
-//! `witness` tells early who is unreachable; `gossip` fills packets. They share `members`, the
-//! table of nodes, and `broadcast`, the queue of what is to be told.
+//! `rumours` is the state machine of alive, suspect and dead messages, `merge` that of push/pulls;
+//! `probe` detects failures; `claims` decides between two nodes with one name; `witness` reports
+//! unreachable nodes early; `gossip` fills packets. They share `members`, the table of nodes, and
+//! `broadcast`, the queue of what is to be told.
 //!
 //! **Invariant**: same seed and same inputs give the same actions; no order of a hash table and no
 //! other clock or random source comes into it.
@@ -53,7 +53,7 @@ use members::{Members, Slot};
 use probe::Probes;
 use witness::WitnessState;
 
-/// What is known of a node.
+/// A node's description of itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
     /// Its name.
@@ -94,10 +94,10 @@ impl Node {
     }
 }
 
-/// Probes in which a pool with anybody in it is not silent: it answers them, and sends its own.
+/// Probe intervals within which any other live node is heard: it answers probes, and sends its own.
 const SILENT_PROBES: u32 = 3;
 
-/// What comes in.
+/// An input of the protocol.
 #[derive(Debug)]
 pub enum Input<'a> {
     /// A message of a packet.
@@ -112,14 +112,14 @@ pub enum Input<'a> {
         /// Of the ping.
         sequence: u32,
     },
-    /// A ping over a stream was refused by the host: nobody listens where the node was.
+    /// A ping over a stream was refused by the host: no process listens where the node was.
     StreamRefused {
         /// Of the ping.
         sequence: u32,
     },
-    /// The other side of a push/pull, whoever began it.
+    /// The other side of a push/pull, whichever side began it.
     Exchange {
-        /// Who is there.
+        /// The peer's address.
         from: SocketAddr,
         /// What it knows; `join` as the initiator had it.
         remote: PushPull<'a>,
@@ -136,7 +136,7 @@ pub enum Input<'a> {
         /// Its name.
         node: &'a str,
     },
-    /// Work for a witness, or who the witnesses are.
+    /// Work for a witness, or the list of witnesses.
     Witness(WitnessInput),
     /// This node goes: it says so, and refutes nothing any more.
     Leave,
@@ -148,7 +148,7 @@ pub enum InputError {
     /// The admission refused the other side of a join.
     #[error("{0}")]
     Refused(#[from] Refusal),
-    /// Somebody speaks no version that all in the pool speak.
+    /// A node speaks no version that all in the pool speak.
     #[error("{0}")]
     Versions(String),
     /// The meta is longer than peers accept.
@@ -207,9 +207,9 @@ impl Buffers {
 /// How often something went wrong since the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Troubles {
-    /// Probes of this node that nobody could have answered.
+    /// Probes of this node that got no ack.
     pub probes_failed: u64,
-    /// Nodes that became suspect, whoever said so.
+    /// Nodes that became suspect, on any node's word.
     pub suspicions: u64,
 }
 
@@ -268,13 +268,13 @@ impl Swim {
             buffers: Buffers::default(),
             config,
         };
-        // Whom it joins passes it on, but only a few times, and the dead may get those.
+        // The node that it joins passes it on, but only a few times, and the dead may get those.
         swim.say_alive(0);
         swim
     }
 
-    /// Takes `nodes` for alive with incarnation 1, and tells nobody: a simulation starts a large pool
-    /// so. Skips names that are known.
+    /// Takes `nodes` for alive with incarnation 1, without a broadcast: a simulation starts a large
+    /// pool so. Skips names that are known.
     pub fn assume_alive(&mut self, nodes: &[Node], now: Time) {
         self.members.reserve(nodes.len());
         for node in nodes {
@@ -372,8 +372,8 @@ impl Swim {
         }
     }
 
-    /// Whether nobody has been heard for several probes. Each node that is alive and not cut
-    /// off from this one would have been by then; none has failed so soon.
+    /// Whether no node has been heard for several probes. Each node that is alive and not cut off
+    /// from this one would have been by then; none has failed so soon.
     pub fn is_silent(&self, now: Time) -> bool {
         now.saturating_sub(self.heard) > self.config.probe_interval * SILENT_PROBES
     }
@@ -425,7 +425,7 @@ impl Swim {
     fn tick(&mut self, turn: &mut Turn<'_>) {
         let late = turn.now.saturating_sub(self.deadline());
         if late > self.config.probe_interval {
-            // This node has not run. What it did not hear meanwhile is nobody else's silence.
+            // This node has not run. Its pause must not count as the silence of others.
             self.members.postpone_suspicions(late);
             self.probes.postpone(late);
             self.claims.postpone(late);
@@ -450,8 +450,8 @@ impl Swim {
         }
     }
 
-    /// Whether something strange may be logged: not more often than every minute, so that whoever
-    /// causes it cannot fill a disk.
+    /// Whether something strange may be logged: not more often than every minute, so that a peer
+    /// cannot fill a disk.
     fn may_log(&mut self, now: Time) -> bool {
         let may = self.quiet_until <= now;
         if may {

@@ -1,6 +1,6 @@
-//! Who answers: one node after the other is pinged; where its answer stays out, others are asked to
-//! ping it, and a stream is tried, before it is suspected. The other way round, this node answers
-//! pings and asks others on behalf of those who had no answer.
+//! Detects failures: one node after the other is pinged; where its answer stays out, others are
+//! asked to ping it, and a stream is tried, before it is suspected. The other way round, this node
+//! answers pings and pings on behalf of nodes that had no answer.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -32,7 +32,7 @@ struct Probe {
     sent: Time,
     /// When others are asked; `None` once they were.
     ask_at: Option<Time>,
-    /// Of those who were asked, how many would say that they had no answer, and did.
+    /// Nacks that the helpers should send, and nacks that came.
     nacks_expected: u32,
     nacks: u32,
 }
@@ -55,7 +55,7 @@ struct RelayedPing {
 #[derive(Debug)]
 pub(super) struct Probes {
     running: Option<Probe>,
-    /// The last one that was answered over a stream: who, and the sequence of the ping.
+    /// The last one that was answered over a stream: the node, and the sequence of the ping.
     streamed: Option<(Name, u32)>,
     /// When the running probe is over, and the next begins.
     pub(super) next: Time,
@@ -84,7 +84,7 @@ impl Probes {
             .fold(self.next, Time::min)
     }
 
-    /// Gives everybody who is waited for `time` more.
+    /// Extends all running deadlines by `time`.
     pub(super) fn postpone(&mut self, time: Duration) {
         self.next += time;
         if let Some(ask_at) = self
@@ -99,7 +99,7 @@ impl Probes {
         }
     }
 
-    /// Somebody who was asked had no answer: the way from here to it is in order.
+    /// Counts a helper's nack, which shows that the path to the helper works.
     pub(super) fn nacked(&mut self, sequence: u32) {
         if let Some(probe) = &mut self.running
             && probe.sequence == sequence
@@ -109,7 +109,7 @@ impl Probes {
         }
     }
 
-    /// Who is being probed, and the sequence of the ping.
+    /// The node that is being probed, and the sequence of the ping.
     #[cfg(test)]
     pub(super) fn running(&self) -> Option<(Name, u32)> {
         let running = self.running.as_ref();
@@ -132,7 +132,7 @@ impl Probes {
         self.sequence
     }
 
-    /// Who is to be told that its ping was answered, unless it was already or it is too late.
+    /// Finds where a relayed ping's ack goes; `None` if it was passed on already or comes too late.
     fn answer(&mut self, sequence: u32) -> Option<(u32, Receiver)> {
         let first = self.asked.front()?.sequence;
         let distance = sequence.wrapping_sub(first);
@@ -247,10 +247,10 @@ impl Swim {
         }
     }
 
-    /// Nobody has reached the node that was probed.
+    /// Handles a probe that got neither a direct nor an indirect ack.
     fn probe_failed(&mut self, turn: &mut Turn<'_>, probe: &Probe) {
         self.troubles.probes_failed += 1;
-        // Where those who were asked say nothing either, the fault is rather here.
+        // Missing nacks suggest that the fault is here.
         self.worsen(match probe.nacks_expected {
             0 => 1,
             expected => expected.saturating_sub(probe.nacks),
@@ -328,10 +328,10 @@ impl Swim {
         record.streams_only
     }
 
-    /// The host of the node that is probed says that nobody listens there any more. More answers
-    /// will not come, so the node is suspected at once; if it is only being started again, it has
-    /// the same time as any suspect to say so. That the host has answered shows that the fault is
-    /// not here.
+    /// The host of the node that is probed says that no process listens there any more. More
+    /// answers will not come, so the node is suspected at once; if it is only being started again,
+    /// it has the same time as any suspect to say so. That the host has answered shows that the
+    /// fault is not here.
     pub(super) fn stream_refused(&mut self, turn: &mut Turn<'_>, sequence: u32) {
         if let Some(probe) = self.probes.finish(sequence) {
             self.troubles.probes_failed += 1;
@@ -389,7 +389,7 @@ impl Swim {
     }
 
     /// Where an answer goes: to the address that the asker names, if that is a member's, else to
-    /// where the packet came from. So nobody gets answers to what somebody else has asked.
+    /// where the packet came from. So a forged source cannot direct acks at a stranger.
     fn answer_to(&self, from: SocketAddr, source: Option<Source<'_>>) -> Receiver {
         let named = source.and_then(|source| {
             let address = self.complete(source.address)?;

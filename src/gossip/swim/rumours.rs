@@ -1,5 +1,5 @@
-//! What nodes say of each other: who is alive, suspect, dead or gone. The newest incarnation wins,
-//! and only the node itself makes a new one.
+//! Handles alive, suspect and dead messages. The newest incarnation wins, and only the node itself
+//! makes a new one.
 
 use std::sync::Arc;
 
@@ -10,23 +10,23 @@ use super::{Bounds, Event, InputError, LeavePhase, META_OCTETS_MAX, Node, State,
 use crate::gossip::actions::Time;
 use crate::gossip::wire::{Accusation, Alive, Message, Versions, is_name};
 
-/// Incarnations above all that anybody may claim at will: the room that a node has to refute even
+/// Incarnations above all that a peer may claim at will: the room that a node has to refute even
 /// the greatest claim.
 const ROOM: u32 = 1 << 20;
 
-/// Greatest incarnation that anybody may claim of a node. A claim below it is refuted however far
-/// it is ahead: others may believe it, and whoever does not refute it is dead to them.
+/// Greatest incarnation that a peer may claim of a node. A claim below it is refuted however far it
+/// is ahead: others may believe it, and a node that does not refute it is dead to them.
 const CLAIM_MAX: u32 = u32::MAX - ROOM;
 
-/// How far a claim in that room may be ahead of what is known. Nobody comes there without an attack,
-/// and the node itself goes on in steps of one.
+/// How far a claim in that room may be ahead of what is known. Only an attack leads there, and the
+/// node itself goes on in steps of one.
 const STEP_MAX: u32 = 1_024;
 
 /// How unwell a node may think it is.
 const SCORE_MAX: u32 = 7;
 
 impl Swim {
-    /// Somebody says that a node lives.
+    /// Handles an alive message.
     pub(super) fn alive(&mut self, turn: &mut Turn<'_>, alive: &Alive<'_>) {
         let Some(address) = self.usable(alive) else {
             return;
@@ -84,7 +84,7 @@ impl Swim {
         self.accept_alive(turn, slot, node, &alive);
     }
 
-    /// Address of a node that lives; `None` if what is said of it is of no use to anybody.
+    /// Validates an alive message and returns its address; `None` if it is unusable.
     fn usable(&self, alive: &Alive<'_>) -> Option<std::net::SocketAddr> {
         let Versions([least, greatest, ..]) = alive.versions;
         let address = self.complete(alive.address)?;
@@ -95,8 +95,8 @@ impl Swim {
         valid.then_some(address)
     }
 
-    /// Somebody tells this node that it lives: an echo, or what an earlier run or somebody else has
-    /// said under this name, which must not stand.
+    /// Handles an alive message about this node. Unless it is an echo, it comes from an earlier run
+    /// or another node and must not stand.
     fn alive_own(&mut self, turn: &mut Turn<'_>, alive: &Alive<'_>, moved: bool) {
         let own = self.members.own();
         if moved {
@@ -115,7 +115,7 @@ impl Swim {
         self.refute(alive.incarnation);
     }
 
-    /// Makes room for a node that is not known; `None` if everybody who is known lives.
+    /// Makes room for a node that is not known; `None` if the table is full of live nodes.
     fn enter(&mut self, now: Time, node: &Node) -> Option<Slot> {
         if self.members.len() >= self.config.nodes_max && !self.members.remove_oldest_gone() {
             if self.may_log(now) {
@@ -156,7 +156,7 @@ impl Swim {
         }
     }
 
-    /// Somebody says that a node may be dead.
+    /// Handles a suspect message.
     pub(super) fn suspect(&mut self, turn: &mut Turn<'_>, accusation: &Accusation<'_>) {
         let Some((slot, record)) = self.accused(turn.now, "suspect", accusation) else {
             return;
@@ -182,7 +182,7 @@ impl Swim {
         self.reconsider(turn, slot);
     }
 
-    /// Somebody says that a node is dead, or a node that it goes.
+    /// Handles a dead message, which is a leave if the node itself sends it.
     pub(super) fn dead(&mut self, turn: &mut Turn<'_>, accusation: &Accusation<'_>) {
         let Some((slot, record)) = self.accused(turn.now, "dead", accusation) else {
             return;
@@ -192,7 +192,7 @@ impl Swim {
         }
         let leaves = accusation.from == accusation.node;
         if leaves && slot != OWN && self.is_disputed(accusation.node) {
-            // Perhaps the word of the one that was refused the name. Who goes is soon missed anyway.
+            // Perhaps the word of the one that was refused the name. Probes soon notice a real leave.
             return self.withdraw(accusation.node);
         }
         if slot == OWN && self.leaving == LeavePhase::No {

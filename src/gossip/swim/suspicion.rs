@@ -1,7 +1,7 @@
 //! How long a suspect has to speak up: the more nodes suspect it independently, the less.
 //!
-//! A node that hears of nobody else who misses the suspect is probably at fault itself, so it waits
-//! six times as long (Lifeguard).
+//! A node whose suspicion no other node confirms is probably at fault itself, so it waits six times
+//! as long (Lifeguard).
 
 use std::time::Duration;
 
@@ -59,7 +59,7 @@ fn count(nodes: usize) -> f64 {
 pub(super) struct Suspicion {
     started: Time,
     bounds: Bounds,
-    /// The first accuser, then those who confirmed: at most `bounds.confirmations` more.
+    /// The first accuser, then the nodes that confirmed: at most `bounds.confirmations` more.
     accusers: Vec<Name>,
 }
 

@@ -1,4 +1,4 @@
-//! What agents say of themselves in tags, and who is a server because of them.
+//! Writes this agent's tags, and recognises servers by theirs.
 //!
 //! Consul agents and other herald agents read these tags, so names and forms are theirs. Two are
 //! herald's own: `impl` (`herald/VERSION`) tells herald agents from others, and `cmd` tells the
@@ -25,7 +25,7 @@ pub fn release() -> &'static str {
     release
 }
 
-/// What `impl` begins with where herald runs; its own version follows.
+/// Prefix of the tag `impl` where herald runs; its own version follows.
 const IMPLEMENTATION: &str = "herald/";
 /// Role of a server.
 const ROLE_SERVER: &str = "consul";
@@ -51,7 +51,7 @@ pub struct Agent {
     pub server: Option<AgentServer>,
 }
 
-/// What a server says beyond that.
+/// The further tags of a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AgentServer {
     /// Port of the servers' protocol. Default 8300.
@@ -129,11 +129,12 @@ impl Agent {
     }
 }
 
-/// What a member is to people who read tables of members.
+/// A member's role, as its tags state it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum Role {
-    /// Says that it is a server, whoever's. Whether it can be used as one, [`Server::of`] tells.
+    /// Says that it is a server, of any implementation. Whether it can be used as one,
+    /// [`Server::of`] tells.
     Server,
     /// A client agent.
     Client,
@@ -152,12 +153,12 @@ impl Role {
     }
 }
 
-/// Whether whoever has `tags` runs herald.
+/// Whether the member with `tags` runs herald.
 pub fn is_herald(tags: &Tags) -> bool {
     text(tags, "impl").starts_with(IMPLEMENTATION)
 }
 
-/// Whether whoever has `tags` says that it is a server, and not one of herald: the two cannot
+/// Whether the member with `tags` says that it is a server, and not one of herald: the two cannot
 /// replicate to each other.
 pub fn is_foreign_server(tags: &Tags) -> bool {
     Role::of(tags) == Role::Server && !is_herald(tags)

@@ -97,7 +97,7 @@ impl Server {
         Self::read(&member.name, member.address, &member.tags, member.status)
     }
 
-    /// The same for somebody who is no member yet.
+    /// Reads a node that is no member yet, like [`Server::of`].
     pub(in crate::gossip) fn read(
         name: &str,
         ip: IpAddr,

@@ -31,8 +31,8 @@ pub(crate) struct Sockets {
 #[derive(Debug)]
 pub(crate) struct Datagrams {
     receiver: UdpSocket,
-    /// The same socket once more. It never blocks, and what the kernel cannot take at once is lost,
-    /// as packets may be: so nobody waits to send.
+    /// A second handle of the socket. It never blocks, and what the kernel cannot take at once is
+    /// lost, as packets may be: so sending never waits.
     sender: std::net::UdpSocket,
     is_ipv6: bool,
 }
@@ -58,7 +58,7 @@ impl Datagrams {
         self.receiver.readable().await
     }
 
-    /// Takes one datagram into `buffer`, if there is one: its octets and who sent it.
+    /// Takes one datagram into `buffer`, if there is one: its octets and its sender.
     pub(crate) fn receive(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
         let (octets, from) = self.receiver.try_recv_from(buffer)?;
         Ok((octets, canonical(from)))
@@ -86,7 +86,7 @@ pub(crate) fn canonical(address: SocketAddr) -> SocketAddr {
 fn bind_both(address: SocketAddr) -> io::Result<Sockets> {
     let listener = socket(address, Type::STREAM, Protocol::TCP)?;
     // Lets a restarted agent bind while old streams linger in TIME_WAIT; it does not let two
-    // listeners share the port. The datagram socket shares with nobody at all.
+    // listeners share the port. The UDP socket allows no reuse at all.
     listener.set_reuse_address(true)?;
     listener.bind(&address.into())?;
     listener.listen(BACKLOG)?;

@@ -102,7 +102,7 @@ pub(super) fn reason(error: &io::Error) -> String {
 fn lookup_reason(error: &io::Error) -> String {
     let text = error.to_string();
     // The resolver of the system has a text for each of its errors, of which these two mean that
-    // nobody has the name.
+    // the name does not exist.
     if ["Name or service not known", "No address associated"]
         .iter()
         .any(|unknown| text.contains(unknown))

@@ -1,8 +1,8 @@
 //! One message of a stream, read until it is whole or written: senders do not half-close, so its
 //! end follows from what it holds.
 //!
-//! Time is bounded by whoever calls; what a message may take of memory by [`Assembler`] for one
-//! stream, and here for all streams of a pool together.
+//! The caller bounds the time. [`Assembler`] bounds the memory of one stream, this file that of all
+//! streams of a pool.
 
 use std::io;
 use std::sync::Arc;
@@ -112,7 +112,7 @@ pub(crate) struct Content {
     held: BudgetShare,
 }
 
-/// What one stream holds of the bound on all; free again when this is dropped.
+/// One stream's share of the memory bound, released on drop.
 #[derive(Debug)]
 struct BudgetShare {
     octets: usize,

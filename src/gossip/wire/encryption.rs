@@ -1,6 +1,6 @@
 //! Encryption of packets and streams: AES-GCM with the keys of a pool.
 //!
-//! What is sealed is a version, a nonce of 12 octets, the text, and a tag of 16. Version 1 is the
+//! A sealed message is a version, a nonce of 12 octets, the text, and a tag of 16. Version 1 is the
 //! text as it is. Version 0, which old peers send and herald only reads, pads it to blocks of 16.
 
 use std::sync::Arc;

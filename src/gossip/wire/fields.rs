@@ -25,7 +25,7 @@ pub(super) fn name_or_empty<'a>(reader: &mut Reader<'a>) -> Result<&'a str, Mess
     Ok(name)
 }
 
-/// Refuses the name of nobody.
+/// Refuses an empty name.
 pub(super) fn named(name: &str) -> Result<&str, MessageError> {
     if name.is_empty() {
         return Err(MessageError("node name is empty"));
@@ -42,7 +42,7 @@ pub(crate) fn address(octets: &[u8], port: u16) -> Result<SocketAddr, MessageErr
     Ok(SocketAddr::new(ip.to_canonical(), port))
 }
 
-/// What the layer above says of a node.
+/// Refuses a node's meta if it is too long.
 pub(super) fn meta(octets: &[u8]) -> Result<&[u8], MessageError> {
     if octets.len() > META_OCTETS_MAX {
         return Err(MessageError("meta is longer than 512 octets"));

@@ -44,7 +44,7 @@ pub enum Message<'a> {
     User(&'a [u8]),
 }
 
-/// Who asks, where answers go to.
+/// The sender of a ping, to which the answer goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Source<'a> {
     /// Where the answer is to go.
@@ -58,9 +58,9 @@ pub struct Source<'a> {
 pub struct Ping<'a> {
     /// Comes back in the answer.
     pub sequence: u32,
-    /// Who is meant; empty is whoever receives it.
+    /// Name of the target; empty matches any receiver.
     pub node: &'a str,
-    /// Who asks; old peers do not say.
+    /// The sender; old peers do not say.
     pub source: Option<Source<'a>>,
 }
 
@@ -71,11 +71,11 @@ pub struct IndirectPing<'a> {
     pub sequence: u32,
     /// Where `node` is.
     pub target: SocketAddr,
-    /// Who is to be pinged.
+    /// Name of the target.
     pub node: &'a str,
     /// Whether the asker wants to be told of a failure.
     pub nack: bool,
-    /// Who asks.
+    /// The sender.
     pub source: Option<Source<'a>>,
 }
 
@@ -93,9 +93,9 @@ pub struct Ack<'a> {
 pub struct Accusation<'a> {
     /// Incarnation that is meant.
     pub incarnation: u32,
-    /// Who is accused.
+    /// Name of the accused node.
     pub node: &'a str,
-    /// Who says so.
+    /// Name of the accuser.
     pub from: &'a str,
 }
 

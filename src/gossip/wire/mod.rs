@@ -18,7 +18,7 @@ pub use message::{Accusation, Ack, Alive, IndirectPing, Message, Ping, Source, V
 pub use packet::{Codec, DropReason, PARTS_MAX, Settings, append_compound};
 pub use stream::{NodeState, PushPull, StreamMessage};
 
-/// Why octets are no message; they have no effect.
+/// A message cannot be decoded; it has no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct MessageError(pub &'static str);

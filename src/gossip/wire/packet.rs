@@ -139,7 +139,7 @@ impl Codec {
     }
 }
 
-/// What compressed parts of packets inflate into.
+/// Decoder and buffer for the compressed parts of packets.
 #[derive(Debug)]
 struct Inflation {
     inflater: Inflater,
@@ -148,7 +148,7 @@ struct Inflation {
     octets_left: usize,
 }
 
-/// What stands before anything else if the pool has a label, and must not if it has none.
+/// Appends the label header, which comes first. A pool without a label must send none.
 pub(super) fn append_label(label: &[u8], out: &mut Vec<u8>) {
     if !label.is_empty() {
         out.push(kind::LABEL);

@@ -1,4 +1,4 @@
-//! What goes over a stream, as memberlist speaks it: one message each way, then both sides close.
+//! The messages of streams, as memberlist speaks them: one message each way, then both sides close.
 
 use std::net::SocketAddr;
 
@@ -9,7 +9,8 @@ use crate::msgpack::{Reader, Writer, read_map};
 /// Octets of the user state or of a user message at most; more are refused before they are read.
 pub const USER_OCTETS_MAX: usize = 20 << 20;
 
-/// What a stream may announce; more is refused before anything is read or made for it.
+/// Bounds of the counts that a stream announces; more is refused before anything is read or made
+/// for it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
     /// Nodes of a push/pull.
@@ -143,7 +144,7 @@ impl<'a> StreamMessage<'a> {
     }
 }
 
-/// What stands before the nodes of a push/pull.
+/// The header before the nodes of a push/pull.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PushPullHeader {
     pub(super) nodes: usize,

@@ -17,7 +17,7 @@ use crate::msgpack::{ReadError, Reader, Scanner, Writer, read_map};
 /// Octets that are read at a time.
 const CHUNK: usize = 4_096;
 
-/// Longest wait for memory. Many who each hold a part and wait for more end one another's wait so.
+/// Longest wait for memory. It ends the deadlock of streams that each hold a part and wait for more.
 const MEMORY_WAIT: Duration = Duration::from_secs(10);
 
 /// Longest header: a method's name and a number.
@@ -171,7 +171,7 @@ impl<S: AsyncRead + Unpin> ValueReader<S> {
         poll_fn(|cx| self.poll_read(cx)).await
     }
 
-    /// The octets lie on the stack until there are some, so that nobody waits with a buffer.
+    /// Reads into the stack first, so that a waiting stream holds no buffer.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         let mut space = [const { MaybeUninit::uninit() }; CHUNK];
         let mut octets = ReadBuf::uninit(&mut space);

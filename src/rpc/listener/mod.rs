@@ -1,6 +1,6 @@
 //! Listens on 8300 and takes connections in, within bounds.
 //!
-//! **Invariant**: who is refused is closed at once and counted; nothing is read of it.
+//! **Invariant**: a refused connection is closed at once and counted; nothing is read of it.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -42,12 +42,12 @@ const REQUESTS_OF_SOURCE_OCTETS_MAX: usize = 16 << 20;
 const STREAMS_MAX: usize = 65_536;
 /// Of which one address may have so many.
 const STREAMS_OF_SOURCE_MAX: usize = 16_384;
-/// Octets of all streams of a mux that nobody has read.
+/// Unread octets of all streams of a mux.
 const UNREAD_OCTETS_MAX: usize = 2 << 20;
 /// Silence after which an agent is pinged. Agents ping after 30 s, so only one side does.
 const PING_INTERVAL: Duration = Duration::from_secs(35);
 
-/// Ends of connections that whoever follows them may be behind.
+/// Ends of connections by which a subscriber may lag.
 const ENDED_MAX: usize = 1_024;
 
 keys! {
@@ -95,7 +95,7 @@ pub enum StartError {
     },
 }
 
-/// Who serves which first octet.
+/// The handlers that a first octet selects.
 #[derive(Clone)]
 pub struct Handlers {
     /// Calls, muxes and snapshots.
@@ -104,7 +104,7 @@ pub struct Handlers {
     pub raft: Option<Arc<dyn ConnectionHandler>>,
 }
 
-/// A socket that has its port, and takes nobody in yet.
+/// A bound socket that accepts no connections yet.
 #[derive(Debug)]
 pub struct Listener {
     config: Config,
@@ -161,7 +161,7 @@ impl Listener {
     }
 }
 
-/// What serves the connections that are taken in.
+/// Makes the server for accepted connections.
 fn server(
     config: Config,
     handlers: Handlers,

@@ -7,8 +7,8 @@
 //! it, it goes.
 //! **Invariant**: nothing is sent for a stream before a whole request is: older servers wait for the
 //! first octets of each stream in turn.
-//! **Invariant**: one connection at a time is being opened to a server; who asks meanwhile shares it,
-//! or its failure.
+//! **Invariant**: one connection at a time is being opened to a server; concurrent callers share
+//! it, or its failure.
 
 mod mux;
 mod places;
@@ -73,7 +73,7 @@ pub enum CallError {
     /// No connection, or no stream on it in time. Nothing was sent; a retry is safe.
     #[error("rpc error getting client: failed to get conn: {source}")]
     Connect {
-        /// Who was called.
+        /// The server that was called.
         server: SocketAddr,
         /// Why not.
         source: io::Error,
@@ -253,7 +253,7 @@ impl Inner {
         let place = place.map_err(|_| crowded())?.map_err(io::Error::other)?;
         let found = timeout_at(deadline, self.stream(server)).await;
         let (mux, stream) = found.unwrap_or_else(|_| Err(dial::late(server.address)))?;
-        // Where nothing has to be waited for, nobody has looked at the clock yet.
+        // A timeout does not look at the clock if its future is ready at once.
         if clock::now() >= deadline {
             return Err(dial::late(server.address));
         }
@@ -299,7 +299,7 @@ impl Inner {
         if let Some(mux) = slot.mux.as_ref().filter(|it| it.is_open()) {
             return Ok(Arc::clone(mux));
         }
-        // Who came while it was being dialled shares the failure.
+        // Callers that waited during the dial share its failure.
         if let Some((kind, text)) = &slot.failure
             && server.dials.load(Ordering::Acquire) != seen
         {

@@ -29,7 +29,7 @@ impl Places {
         if let Some(places) = servers.get(&server) {
             return Arc::clone(places);
         }
-        // Places that nobody has or waits for are as good as new ones.
+        // Places that no task has or waits for are as good as new ones.
         servers.retain(|_, places| Arc::strong_count(places) > 1);
         let places = Arc::new(Semaphore::new(self.streams_max));
         servers.insert(server, Arc::clone(&places));

@@ -25,7 +25,7 @@ const PAUSE_MAX: Duration = Duration::from_micros(437_500);
 /// Least time for an answer with which a call is repeated: one that ends at its deadline tells less
 /// than the error before.
 const LAST_ATTEMPT: Duration = Duration::from_millis(500);
-/// What a server says that knows no leader.
+/// The error text of a server that knows no leader.
 const NO_LEADER: &str = "No cluster leader";
 /// Least time between two returns to the preferred order; the longest is half as much more.
 const RESTORE_INTERVAL: Duration = Duration::from_secs(120);
@@ -38,7 +38,7 @@ pub struct Rotation {
     servers: Mutex<Order>,
 }
 
-/// The same servers in two orders.
+/// The servers in their current and their preferred order.
 #[derive(Debug, Default)]
 struct Order {
     current: Vec<SocketAddr>,
@@ -112,7 +112,7 @@ impl Rotation {
 /// Why a call to the servers has no result.
 #[derive(Debug, thiserror::Error)]
 pub enum CallerError {
-    /// There is nobody to ask. Nothing was changed; a retry is safe.
+    /// No server is known. Nothing was changed; a retry is safe.
     #[error("No known Consul servers")]
     NoServers,
     /// The last server that was asked did not answer.

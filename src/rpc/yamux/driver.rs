@@ -248,7 +248,7 @@ impl<C> Drop for Driver<C> {
 /// Why a driver stops.
 #[derive(derive_more::From)]
 enum StopReason {
-    /// Nobody can use the mux any more.
+    /// No opener and no stream is left.
     Done,
     #[from]
     By(MuxEnd),

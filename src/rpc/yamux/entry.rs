@@ -1,7 +1,7 @@
-//! What a mux knows of one stream: its windows, its octets, how far each side has come.
+//! The state of one stream: its windows, its octets, how far each side has come.
 //!
-//! **Invariant**: octets that nobody has read, octets that the peer may still send, and octets that
-//! were read but not yet allowed again are one window together.
+//! **Invariant**: unread octets, octets that the peer may still send, and octets that were read but
+//! not yet allowed again are one window together.
 
 use std::io;
 use std::task::{Context, Poll, Waker};
@@ -14,9 +14,10 @@ use super::frame::{Flags, Header, Kind, Violation};
 use super::octets::{Octets, Tally};
 use super::wakes::Wakes;
 
-/// Octets of a stream that wait to be sent; whoever writes more waits.
+/// Octets of a stream that wait to be sent; further writes wait.
 const UNSENT_OCTETS_MAX: usize = 65_536;
-/// The same while the streams of the mux have [`UNSENT_OCTETS_MANY`] unsent together.
+/// Unsent octets of one stream at most, while the streams of the mux have [`UNSENT_OCTETS_MANY`]
+/// unsent together.
 const UNSENT_OCTETS_MIN: usize = 4_096;
 /// Octets that wait to be sent on all streams of a mux, from which on each may add few.
 const UNSENT_OCTETS_MANY: usize = 2 << 20;
@@ -52,7 +53,7 @@ enum Reset {
     Done,
 }
 
-/// What becomes of a stream that nobody holds any more.
+/// The next step for a stream that its holder has dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReleaseAction {
     /// Nothing is left to do.
@@ -66,7 +67,7 @@ pub(super) enum ReleaseAction {
 /// Counts of the octets of all streams of a mux.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tallies {
-    /// Octets that nobody has read.
+    /// Unread octets.
     pub(super) received: Tally,
     /// Octets to send.
     pub(super) unsent: Tally,
@@ -75,7 +76,7 @@ pub(super) struct Tallies {
 /// One stream.
 #[derive(Debug)]
 pub(super) struct Entry {
-    /// Octets that nobody has read.
+    /// Unread octets.
     received: Octets,
     /// Octets to send.
     unsent: Octets,
@@ -87,14 +88,14 @@ pub(super) struct Entry {
     window: u32,
     reader: Option<Waker>,
     writer: Option<Waker>,
-    /// Tells that the stream is void; made for who asks.
+    /// Tells that the stream is void; made on demand.
     broken: Option<CancellationToken>,
     opening: OpenPhase,
     sending: SendPhase,
     reset: Reset,
     /// The peer sends no more.
     peer_finished: bool,
-    /// Somebody has the stream.
+    /// The stream has a holder.
     pub(super) held: bool,
     /// It is in the queue of those that have something to send.
     pub(super) queued: bool,
@@ -120,7 +121,7 @@ impl Entry {
         }
     }
 
-    /// Whether nobody has the stream, and it only waits for the peer to finish.
+    /// Whether the stream was dropped, and only waits for the peer to finish.
     pub(super) fn is_abandoned(&self) -> bool {
         !self.held && self.reset == Reset::No
     }
@@ -159,7 +160,7 @@ impl Entry {
     }
 }
 
-/// What the peer does.
+/// Frames of the peer.
 impl Entry {
     /// The peer announces octets. Whether they are to be kept.
     ///
@@ -176,14 +177,14 @@ impl Entry {
         let left = self.credit.checked_sub(length);
         self.credit = left.ok_or(Violation("octets beyond the window"))?;
         if !self.held && self.credit == 0 {
-            // Nobody will read, so the peer would wait for ever to send more.
+            // There is no reader, so the peer would wait for ever to send more.
             self.void(Reset::Due, wakes);
         }
         Ok(self.reset == Reset::No)
     }
 
-    /// Keeps octets that were announced, unless all streams together had more than `unread_max` that
-    /// nobody has read: then the stream is void. Whether they were not too many.
+    /// Keeps octets that were announced, unless all streams together had more than `unread_max`
+    /// unread: then the stream is void. Whether they were not too many.
     pub(super) fn deliver(&mut self, octets: &[u8], unread_max: usize, wakes: &mut Wakes) -> bool {
         if !self.held || self.reset != Reset::No {
             return true;
@@ -226,7 +227,7 @@ impl Entry {
     }
 }
 
-/// What the holder does.
+/// Calls of a stream's holder.
 impl Entry {
     /// Reads into `buf`; waits while there is nothing.
     pub(super) fn poll_read(
@@ -337,7 +338,7 @@ impl Entry {
         Poll::Pending
     }
 
-    /// Cancelled once the stream is void, its mux has ended, or nobody has it.
+    /// Cancelled once the stream is void, its mux has ended, or it is dropped.
     pub(super) fn broken(&mut self, ended: bool) -> CancellationToken {
         if ended || self.reset != Reset::No {
             let token = CancellationToken::new();
@@ -347,7 +348,7 @@ impl Entry {
         self.broken.get_or_insert_default().clone()
     }
 
-    /// Nobody has the stream any more.
+    /// Releases a stream that its holder has dropped.
     pub(super) fn release(&mut self, wakes: &mut Wakes) -> ReleaseAction {
         self.held = false;
         let finished = self.sending == SendPhase::Finished;
@@ -375,7 +376,7 @@ impl Entry {
     }
 }
 
-/// What is sent.
+/// Frames to send.
 impl Entry {
     /// Appends the frames that are due to `out`, with at most [`FRAME_OCTETS_MAX`] octets of the
     /// stream. Whether nothing is left of it.
@@ -442,7 +443,7 @@ fn write_update(stream: u32, flags: Flags, length: u32, out: &mut Vec<u8>) {
     Header::new(Kind::WindowUpdate, flags, stream, length).write(out);
 }
 
-/// Leaves word of who waits.
+/// Stores the waker of the current task.
 fn park(slot: &mut Option<Waker>, cx: &Context<'_>) {
     match slot {
         Some(waker) => waker.clone_from(cx.waker()),

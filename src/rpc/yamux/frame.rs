@@ -1,6 +1,6 @@
 //! The header of a frame, 12 octets in network order: version, type, flags, stream, length.
 //!
-//! What the fields of a frame mean is for `state` to say.
+//! `state` interprets the fields.
 
 /// Octets of a header.
 pub(super) const HEADER_OCTETS: usize = 12;
@@ -12,7 +12,7 @@ const VERSION: u8 = 0;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Violation(pub(super) &'static str);
 
-/// What a frame is for, which says what its length means.
+/// The type of a frame, which decides what its length means.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::FromRepr)]
 #[repr(u8)]
 pub(super) enum Kind {

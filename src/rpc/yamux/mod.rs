@@ -5,9 +5,9 @@
 //! between it and the [`Stream`]s, which users of a mux hold. Source: `spec.md` of the yamux
 //! protocol, and what agents were seen to do where it leaves a choice.
 //!
-//! **Invariant**: a stream holds at most one window of octets that nobody has read, and all streams of
-//! a mux hold a bounded number together.
-//! **Invariant**: a stream that nobody reads or writes does not hold up the others.
+//! **Invariant**: a stream holds at most one window of unread octets, and all streams of a mux hold
+//! a bounded number together.
+//! **Invariant**: a stalled stream does not hold up the others.
 //! **Invariant**: every stream that the peer opens is answered at once: agents count those that are
 //! not, and open only so many.
 
@@ -49,8 +49,8 @@ pub struct Settings {
     /// Streams that the peer may have open; one more is reset.
     #[default(4_096)]
     pub streams_max: usize,
-    /// Octets of all streams together that nobody has read; the stream that exceeds it is reset.
-    /// Default 64 MiB, the windows of 256 streams.
+    /// Unread octets of all streams together; the stream that exceeds it is reset. Default 64 MiB,
+    /// the windows of 256 streams.
     #[default(64 << 20)]
     pub unread_octets_max: usize,
     /// Counts the streams that were reset for that.

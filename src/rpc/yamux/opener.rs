@@ -17,7 +17,7 @@ pub struct Opener {
     held: Arc<OpenerState>,
 }
 
-/// What the clones of an opener share.
+/// Shared by the clones of an opener; tells the mux when the last one is dropped.
 #[derive(Debug)]
 struct OpenerState {
     shared: Arc<Shared>,

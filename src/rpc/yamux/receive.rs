@@ -14,7 +14,7 @@ enum Position {
     Body(Body),
 }
 
-/// What was read of the frame at hand.
+/// Keeps the position within the current frame.
 #[derive(Debug)]
 pub(super) struct Receiver {
     header: [u8; HEADER_OCTETS],

@@ -1,6 +1,6 @@
-//! What the driver of a mux and its streams share: the state, and who is to be woken.
+//! The locked state that the driver of a mux shares with its streams.
 //!
-//! **Invariant**: nobody is woken, and nothing of others is called, while the state is locked.
+//! **Invariant**: no task is woken, and no foreign code is called, while the state is locked.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -16,7 +16,7 @@ impl Shared {
         Self(Mutex::new(state))
     }
 
-    /// Does `act` with the state, then wakes whom it concerns.
+    /// Does `act` with the state, then wakes the tasks concerned.
     pub(super) fn with<T>(&self, act: impl FnOnce(&mut State) -> T) -> T {
         let (result, wakes) = {
             let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);

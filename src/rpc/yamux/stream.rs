@@ -15,7 +15,7 @@ use super::shared::Shared;
 /// One stream. Reading ends with the peer's FIN; shutting down sends one; dropping it before that
 /// resets it.
 ///
-/// What is written is sent without a flush; flushing and shutting down wait until the peer's window
+/// Written octets are sent without a flush; flushing and shutting down wait until the peer's window
 /// has let everything go. One task may read while another one writes.
 #[derive(Debug)]
 pub struct Stream {
@@ -24,7 +24,7 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// The stream of this number, which nobody else may hold.
+    /// Makes the only handle of the stream with this number.
     pub(super) fn new(shared: Arc<Shared>, number: u32) -> Self {
         Self { shared, number }
     }

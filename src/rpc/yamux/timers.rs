@@ -14,7 +14,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(1);
 /// Stands for times that are too far away to count.
 const FAR: Duration = Duration::from_secs(365 * 24 * 3_600);
 
-/// What the time says.
+/// A timer that has expired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Due {
     /// The peer is to be asked.

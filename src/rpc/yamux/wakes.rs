@@ -4,7 +4,7 @@ use std::task::Waker;
 
 use tokio_util::sync::CancellationToken;
 
-/// Who is to be woken once the state is free again.
+/// Tasks to wake once the state is unlocked.
 #[derive(Debug, Default)]
 pub(super) struct Wakes {
     wakers: Vec<Waker>,
@@ -12,7 +12,7 @@ pub(super) struct Wakes {
 }
 
 impl Wakes {
-    /// Wakes who waits in `slot`.
+    /// Schedules the waker in `slot`.
     pub(super) fn wake(&mut self, slot: &mut Option<Waker>) {
         self.wakers.extend(slot.take());
     }

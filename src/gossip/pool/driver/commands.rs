@@ -1,4 +1,4 @@
-//! What the driver does for other tasks.
+//! Carries out the commands of other tasks.
 
 use tokio::sync::oneshot::Sender;
 
@@ -55,7 +55,7 @@ impl Driver {
                 self.shared.counts.refused();
                 StreamMessage::Error(&refusal.to_string()).to_octets()
             }
-            // Other versions are told by nobody: they are seen in the state.
+            // A version mismatch needs no error: the peer sees it in the state.
             Ok(()) | Err(_) => state(protocol, remote.join, true),
         };
         let _ = reply.send(answer);

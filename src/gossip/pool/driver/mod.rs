@@ -47,10 +47,10 @@ const DATAGRAMS_OF_A_TURN: usize = 64;
 /// Messages taken from the backlog in one turn.
 const MESSAGES_OF_A_TURN: usize = 128;
 
-/// Commands that may wait. Who has another waits to hand it over.
+/// Commands that may wait. Further senders wait.
 const COMMANDS_MAX: usize = 256;
 
-/// User events, or verdicts, that somebody who follows them may be behind.
+/// User events, or verdicts, by which a subscriber may lag.
 const EVENTS_MAX: usize = 1_024;
 
 /// Calls of `join` that run at a time.
@@ -103,7 +103,7 @@ pub(super) struct Driver {
     published: u64,
     publish_due: Time,
     figures_due: Time,
-    /// Everybody knows that this node has left.
+    /// This node's leave has spread.
     left: bool,
 }
 
@@ -189,7 +189,7 @@ impl Driver {
         }
         closing.cancel();
         for leave in self.leaves.drain(..) {
-            // Whoever asked may have given up.
+            // The caller may have given up.
             let _ = leave.send(());
         }
     }
@@ -417,7 +417,7 @@ fn make_protocol(
     )
 }
 
-/// Keys that are not insisted on keep nobody out.
+/// Warns if there are keys but encryption is not enforced: they protect nothing then.
 fn warn_of_plain_text(config: &Config) {
     let pool = config.scope.as_str();
     if config.keyring.is_some() && !config.wire.verify_incoming {

@@ -1,4 +1,4 @@
-//! What the driver does with what the protocol tells.
+//! Passes on and logs the notices of the protocol.
 
 use super::Driver;
 use crate::gossip::pool::keys;
@@ -12,7 +12,7 @@ impl Driver {
         let pool = self.shared.scope.as_str();
         match notice {
             Notice::Member(change, member) => tell_of_member(pool, change, &member),
-            // Nobody may be listening.
+            // There may be no subscriber.
             Notice::Event(event) => drop(self.shared.events.send(event)),
             Notice::Verdict(verdict) => drop(self.shared.verdicts.send(verdict)),
             Notice::Keys {

@@ -1,9 +1,9 @@
 //! The protocol of a mux, without I/O: what frames and holders of streams do to it, and which
 //! frames are due.
 //!
-//! **Invariant**: a stream is in the table as long as somebody holds it or the peer is owed a frame
+//! **Invariant**: a stream is in the table as long as it has a holder or the peer is owed a frame
 //! for it; beyond that only the last [`ABANDONED_MAX`] of which we have finished our half.
-//! **Invariant**: octets of all streams that nobody has read are bounded together.
+//! **Invariant**: unread octets of all streams are bounded together.
 //! **Invariant**: what is due is bounded by the streams, and by what one read of the connection can
 //! ask for beyond [`CONTROL_MAX`].
 
@@ -28,7 +28,7 @@ const ABANDONED_MAX: usize = 256;
 /// Tables shorter than this are not worth shrinking.
 const SHRINK_MIN: usize = 64;
 
-/// Who opens streams.
+/// The side that opens streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub(super) enum Side {
     /// The peer: so many at a time.
@@ -52,14 +52,14 @@ pub(super) struct Body {
     pub(super) last: bool,
 }
 
-/// What there is to send.
+/// The result of collecting frames to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Output {
     /// Frames were given.
     Some,
     /// Nothing at the moment.
     Nothing,
-    /// Nothing any more: nobody can use the mux.
+    /// Nothing any more: no opener and no stream is left.
     Done,
 }
 
@@ -67,7 +67,7 @@ pub(super) enum Output {
 #[derive(Debug, Default)]
 pub(super) struct State {
     side: Side,
-    /// Octets of all streams that nobody has read, at most.
+    /// Unread octets of all streams, at most.
     unread_max: usize,
     tallies: Tallies,
     /// Streams that were reset for want of room.
@@ -78,18 +78,18 @@ pub(super) struct State {
     /// Streams with something to send, in turn. May name some that are gone.
     ready: VecDeque<u32>,
     control: VecDeque<Control>,
-    /// Streams that somebody holds.
+    /// Streams that have a holder.
     held: usize,
     /// The next stream of ours; `None` if there can be no more.
     next: Option<u32>,
-    /// Somebody may open streams.
+    /// An opener still exists.
     openers: bool,
     /// Tokens of our pings.
     token: u32,
     /// The token of the ping that was not answered.
     asked: Option<u32>,
     ended: bool,
-    /// Who owns the connection, if it has nothing to send.
+    /// The driver's waker, while it has nothing to send.
     driver: Option<Waker>,
     wakes: Wakes,
 }
@@ -106,15 +106,15 @@ impl State {
         }
     }
 
-    /// Bounds the octets of all streams together that nobody has read; `overflows` counts the
-    /// streams that are reset for it.
+    /// Bounds the unread octets of all streams together; `overflows` counts the streams that are
+    /// reset for it.
     pub(super) fn with_unread_max(mut self, octets: usize, overflows: Counter) -> Self {
         self.unread_max = octets;
         self.overflows = overflows;
         self
     }
 
-    /// Who is to be woken for what was done.
+    /// Takes the wake-ups that have become due.
     pub(super) fn take_wakes(&mut self) -> Wakes {
         std::mem::take(&mut self.wakes)
     }
@@ -132,7 +132,7 @@ impl State {
         self.abandoned = VecDeque::new();
     }
 
-    /// Queues a stream if it has something to send, and wakes who sends it.
+    /// Queues a stream if it has something to send, and wakes the driver.
     fn enqueue(&mut self, stream: u32) {
         let Some(entry) = self.streams.get_mut(&stream) else {
             return;
@@ -165,7 +165,7 @@ impl State {
     }
 }
 
-/// What the peer does.
+/// Frames of the peer.
 impl State {
     /// Takes the header of a frame. A stream that it opens is added to `opened`.
     /// Returns the body that follows, if there is one.
@@ -311,7 +311,7 @@ impl State {
     }
 }
 
-/// What holders of streams do.
+/// Calls of a stream's holder.
 impl State {
     /// Opens a stream.
     ///
@@ -336,13 +336,13 @@ impl State {
         self.next.is_none()
     }
 
-    /// Nobody can open streams any more.
+    /// Notes that the last opener was dropped.
     pub(super) fn release_openers(&mut self) {
         self.openers = false;
         self.wakes.wake(&mut self.driver);
     }
 
-    /// Does `act` with a stream that somebody holds, then queues what became due.
+    /// Does `act` with a held stream, then queues what became due.
     pub(super) fn hold<T>(
         &mut self,
         stream: u32,
@@ -359,11 +359,11 @@ impl State {
     /// As [`Entry::broken`].
     pub(super) fn broken(&mut self, stream: u32) -> CancellationToken {
         let entry = self.streams.get_mut(&stream);
-        // Whoever asks holds it, so it is there.
+        // The caller holds the stream, so its entry exists.
         entry.map_or_else(CancellationToken::new, |entry| entry.broken(self.ended))
     }
 
-    /// Nobody holds the stream any more.
+    /// Releases a stream that its holder has dropped.
     pub(super) fn release(&mut self, stream: u32) {
         let Some(entry) = self.streams.get_mut(&stream) else {
             return;
@@ -394,7 +394,7 @@ impl State {
 
 #[cfg(test)]
 impl State {
-    /// Octets of all streams that nobody has read.
+    /// Unread octets of all streams.
     pub(super) fn unread(&self) -> usize {
         self.tallies.received.octets()
     }

@@ -1,4 +1,4 @@
-//! What a mux sends: pings, and the frames that are due, in turn.
+//! Collects the output of a mux: pings, and the frames that are due, in turn.
 
 use std::task::Waker;
 
