@@ -61,7 +61,7 @@ pub(super) struct Reloader {
     turns: Arc<Semaphore>,
 }
 
-/// Why nothing was reloaded.
+/// A reload failed, and changed nothing.
 #[derive(Debug, thiserror::Error)]
 enum ReloadFailure {
     #[error(transparent)]

@@ -9,24 +9,14 @@ use serde_json::{Map, Value, json};
 
 use super::connection::{Connection, ServerRead, with_query};
 use super::text::escape;
-use super::{Command, Definition, Exit, block_on, dispatch_below, flags, print};
+use super::{Command, Definition, Exit, block_on, commands, dispatch_below, flags, print};
 use crate::client::http::{RequestError, encode};
 use crate::config::{self, ServiceFile};
 
-pub(super) const COMMANDS: [Command; 2] = [
-    Command {
-        name: "deregister",
-        about: "Removes services from an agent",
-        definition: Definition::Flags(DeregisterOptions::command),
-        run: deregister,
-    },
-    Command {
-        name: "register",
-        about: "Adds services to an agent",
-        definition: Definition::Flags(RegisterOptions::command),
-        run: register,
-    },
-];
+pub(super) const COMMANDS: [Command; 2] = commands! {
+    "deregister" => deregister(DeregisterOptions): "Removes services from an agent",
+    "register" => register(RegisterOptions): "Adds services to an agent",
+};
 
 pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let about = "Registers and deregisters services at an agent.";
@@ -268,8 +258,8 @@ fn for_api(service: Value) -> Value {
             }
         };
         match value {
-            Value::Array(values) => into.extend(values.into_iter().map(validate_for_api)),
-            value => into.push(validate_for_api(value)),
+            Value::Array(values) => into.extend(values.into_iter().map(check_for_api)),
+            value => into.push(check_for_api(value)),
         }
     }
     checks.append(&mut last);
@@ -301,7 +291,7 @@ fn weights_for_api(weights: Value) -> Value {
     Value::Object(complete)
 }
 
-fn validate_for_api(check: Value) -> Value {
+fn check_for_api(check: Value) -> Value {
     let Value::Object(members) = check else {
         return check;
     };

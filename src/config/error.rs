@@ -7,7 +7,7 @@ use itertools::Itertools as _;
 
 use crate::document::Problem;
 
-/// Why there is no configuration. Nothing was started or changed.
+/// The configuration is refused. Nothing was started or changed.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// A file or directory cannot be read.

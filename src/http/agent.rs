@@ -20,6 +20,7 @@ use crate::local::{
     ChangeError, KeepError, MaintenanceError, Mechanism, RegisterError, UnknownCheck,
     UnknownService,
 };
+use crate::metrics::GaugeGuard;
 use crate::types::{Coordinate, RequestContext};
 
 use super::agent_body::{CheckBody, ServiceBody};
@@ -33,8 +34,7 @@ use super::refusals::Caller;
 use super::routes::Routes;
 
 use super::{
-    LongPollGuard, Shared, agent_about, agent_health, agent_members, agent_metrics, agent_monitor,
-    agent_reports,
+    Shared, agent_about, agent_health, agent_members, agent_metrics, agent_monitor, agent_reports,
 };
 
 const CONTENT_HASH: HeaderName = HeaderName::from_static("x-consul-contenthash");
@@ -194,7 +194,7 @@ async fn service(
 ) -> Result<Response, ApiError> {
     let seen = query.get_filled("hash");
     let deadline = clock::now() + app.api.wait(&context);
-    let _blocked = seen.map(|_| LongPollGuard::new(&app.counts));
+    let _blocked = seen.map(|_| GaugeGuard::new(&app.counts.blocked));
     let mut changed = app.local.services_changed();
     loop {
         // Marked as seen before the state is read, so that no change falls between.

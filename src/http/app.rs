@@ -52,19 +52,3 @@ pub(crate) struct App {
 
 /// The state that axum hands to handlers.
 pub(crate) type Shared = Arc<App>;
-
-/// Counts a waiting read for as long as it lives, also when its client goes away.
-pub(crate) struct LongPollGuard<'a>(&'a Counts);
-
-impl<'a> LongPollGuard<'a> {
-    pub(crate) fn new(counts: &'a Counts) -> Self {
-        counts.blocked.inc();
-        Self(counts)
-    }
-}
-
-impl Drop for LongPollGuard<'_> {
-    fn drop(&mut self) {
-        self.0.blocked.dec();
-    }
-}

@@ -12,6 +12,7 @@ use crate::clock;
 use crate::events::{Event, EventError};
 use crate::gossip::pool::PoolError;
 use crate::gossip::serf::SerfError;
+use crate::metrics::GaugeGuard;
 use crate::types::{Index, RequestContext};
 
 use super::error::ApiError;
@@ -19,7 +20,7 @@ use super::extract::{Octets, Tail};
 use super::json::Json;
 use super::query::Query;
 use super::routes::Routes;
-use super::{LongPollGuard, Shared, reply};
+use super::{Shared, reply};
 
 /// Index of a list without events: clients take 0 for "no index" and would never wait.
 const NO_EVENT: u64 = 1;
@@ -97,7 +98,7 @@ async fn list(
     let wanted = query.get_filled("name");
     let deadline = clock::now() + app.api.wait(&context);
     let waits = context.index.is_some_and(|index| index > Index::ZERO);
-    let _blocked = waits.then(|| LongPollGuard::new(&app.counts));
+    let _blocked = waits.then(|| GaugeGuard::new(&app.counts.blocked));
     let mut recent = app.events.recent();
     let mut timed_out = false;
     loop {

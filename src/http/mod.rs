@@ -66,7 +66,7 @@ mod server;
 mod status;
 mod ui;
 
-use app::{App, LongPollGuard, Shared};
+use app::{App, Shared};
 use counts::Counts;
 use routes::{Group, Routes};
 

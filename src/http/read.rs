@@ -4,7 +4,7 @@ use axum::extract::{FromRequestParts, State};
 use axum::http::request::Parts;
 use axum::response::Response;
 
-use super::app::{LongPollGuard, Shared};
+use super::app::Shared;
 use super::error::ApiError;
 use super::extract::{Tail, Token};
 use super::json::{self, Json};
@@ -14,6 +14,7 @@ use crate::api::wire::{
     DatacenterRequest, Map, NodeRequest, QueryOptions, QuerySource, ServiceRequest,
 };
 use crate::api::{HealthFilter, Lookup, Read, RowIter};
+use crate::metrics::GaugeGuard;
 use crate::types::{Consistency, Index, RequestContext};
 
 /// The name for the asked agent's own node in `?near=`.
@@ -115,7 +116,7 @@ impl Get {
         let read = app.api.read::<M>(context, request);
         async move {
             let waits = context.index.is_some_and(|index| index > Index::ZERO);
-            let blocked = waits.then(|| LongPollGuard::new(&app.counts));
+            let blocked = waits.then(|| GaugeGuard::new(&app.counts.blocked));
             let Some(answer) = app.stopping.run_until_cancelled(read).await else {
                 return Err(ApiError::internal("agent is stopping")
                     .retry()

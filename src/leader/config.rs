@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use smart_default::SmartDefault;
-
 use crate::document::Field;
 use crate::document::keys;
 use crate::raft::{Peer, ServerId};

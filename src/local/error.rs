@@ -33,7 +33,7 @@ pub enum KeepError {
     Stopping,
 }
 
-/// Why nothing was registered; nothing changed. The texts are those of Consul where it has
+/// A registration is refused; nothing changed. The texts are those of Consul where it has
 /// one.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RegisterError {

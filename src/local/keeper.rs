@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock;
-use crate::metrics::Metrics;
+use crate::metrics::figures;
 
 use super::Shared;
 use super::core::Core;
@@ -103,20 +103,11 @@ where
     }
 }
 
-/// What the task counts.
-#[derive(Debug)]
-pub(super) struct Counts {
-    writes: Counter,
-    failures: Counter,
-}
-
-impl Counts {
-    pub(super) fn new(metrics: &Metrics) -> Self {
-        let counter = |name, help| metrics.register(name, help, Counter::default());
-        Self {
-            writes: counter("local_kept_writes", "Writes of registrations to the disk"),
-            failures: counter("local_kept_failures", "Writes to the disk that failed"),
-        }
+figures! {
+    /// Counts the writes to the disk.
+    pub(super) struct Counts {
+        writes: Counter = "local_kept_writes", "Writes of registrations to the disk";
+        failures: Counter = "local_kept_failures", "Writes to the disk that failed";
     }
 }
 

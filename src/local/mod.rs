@@ -32,12 +32,10 @@ mod sync;
 mod turns;
 
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
-use rand::RngExt;
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use crate::api::Api;
@@ -59,7 +57,6 @@ pub use self::error::{
     UnknownService,
 };
 pub use self::files::{FileDefinitions, FilesError, Placed};
-use self::gauges::Gauges;
 pub use self::kept::{FileError, OpenError, Storage};
 use self::kept::{LocalFiles, Record};
 pub use self::node::node_entry;

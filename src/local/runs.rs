@@ -8,9 +8,7 @@
 
 use std::sync::Arc;
 
-use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -18,7 +16,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::api::Api;
 use crate::clock;
 use crate::health::{Mechanism, Report, Runner};
-use crate::metrics::Metrics;
+use crate::metrics::figures;
 use crate::task::Tasks;
 use crate::types::CheckId;
 
@@ -27,42 +25,15 @@ use super::probe::AliasProbe;
 use super::turns::{Start, Weight};
 use super::{Limits, Shared};
 
-/// What a run is counted under.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Labels {
-    kind: &'static str,
-    result: &'static str,
-}
-
-/// What is counted.
-#[derive(Clone, Debug)]
-pub(super) struct Counts {
-    in_flight: Gauge,
-    runs: Family<Labels, Counter>,
-    lateness: Histogram,
-}
-
-impl Counts {
-    pub(super) fn new(metrics: &Metrics) -> Self {
+figures! {
+    /// Counts the runs of checks.
+    pub(super) struct Counts {
+        in_flight: Gauge = "check_runs_in_flight", "Runs of checks in flight";
+        runs: Counter[kind, result] = "check_runs", "Runs of checks by type and result";
         // From 1 ms to 16 s.
-        let buckets = exponential_buckets(0.001, 2.0, 15);
-        Self {
-            in_flight: metrics.register(
-                "check_runs_in_flight",
-                "Runs of checks in flight",
-                Gauge::default(),
-            ),
-            runs: metrics.register(
-                "check_runs",
-                "Runs of checks by type and result",
-                Family::default(),
-            ),
-            lateness: metrics.register(
-                "check_lateness_seconds",
-                "Time between the instant at which a run was due and its start",
-                Histogram::new(buckets),
-            ),
-        }
+        lateness: Histogram = "check_lateness_seconds",
+            "Time between the instant at which a run was due and its start",
+            Histogram::new(exponential_buckets(0.001, 2.0, 15));
     }
 }
 
@@ -183,13 +154,8 @@ impl Drop for RunGuard {
     fn drop(&mut self) {
         self.counts.in_flight.dec();
         let report = self.report.take();
-        let labels = Labels {
-            kind: self.kind,
-            result: report
-                .as_ref()
-                .map_or("abandoned", |report| report.status.as_str()),
-        };
-        self.counts.runs.get_or_create(&labels).inc();
+        let result = report.as_ref().map_or("abandoned", |it| it.status.as_str());
+        self.counts.runs.with([self.kind, result]).inc();
         let (id, number) = (&self.id, self.number);
         self.shared
             .change(|core, now| core.end_run(now, id, number, report));

@@ -31,7 +31,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use smart_default::SmartDefault;
 use tokio::sync::watch;
 
 use crate::document::Field;

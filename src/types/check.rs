@@ -1,6 +1,5 @@
 //! Health checks as the catalog knows them.
 
-use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 

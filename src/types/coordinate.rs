@@ -18,7 +18,7 @@ pub struct Coordinate {
     pub height: f64,
 }
 
-/// Why numbers are no coordinate. The texts are those of Consul; nothing was changed.
+/// The coordinate is invalid. The texts are those of Consul; nothing was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CoordinateError {
     /// Another number of dimensions than [`Coordinate::DIMENSIONS`].

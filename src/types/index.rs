@@ -1,7 +1,5 @@
 //! Position in the log of changes.
 
-use std::fmt;
-
 /// A Raft index: the position of a change in the log that all servers share. `0` is before any
 /// change.
 #[derive(

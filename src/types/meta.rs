@@ -11,7 +11,7 @@ const VALUE_OCTETS_MAX: usize = 512;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Meta(Box<[(Box<str>, Box<str>)]>);
 
-/// Why pairs are no metadata; nothing was changed. The texts are those of Consul, which
+/// The metadata is invalid; nothing was changed. The texts are those of Consul, which
 /// clients show.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MetaError {

@@ -1,6 +1,5 @@
 //! Ranges of addresses.
 
-use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 

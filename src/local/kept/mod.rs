@@ -58,7 +58,7 @@ impl FileError {
     }
 }
 
-/// Why what is kept cannot be used; nothing of it was changed.
+/// The journals cannot be opened; nothing in them was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// A file cannot be read or written.

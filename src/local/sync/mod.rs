@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use crate::api::{Api, Excerpt, MethodError};
 use crate::clock;
-use crate::metrics::Metrics;
+use crate::metrics::figures;
 use crate::store::catalog::Operation;
 use crate::types::{Consistency, RequestContext};
 
@@ -44,24 +44,12 @@ pub(super) struct Sync {
     pub(super) counts: Counts,
 }
 
-/// What the task counts.
-pub(super) struct Counts {
-    commands: Counter,
-    failures: Counter,
-    refusals: Counter,
-}
-
-impl Counts {
-    pub(super) fn new(metrics: &Metrics) -> Self {
-        let counter = |name, help| metrics.register(name, help, Counter::default());
-        Self {
-            commands: counter("local_sync_commands", "Commands sent to the catalog"),
-            failures: counter(
-                "local_sync_failures",
-                "Rounds that failed and were repeated",
-            ),
-            refusals: counter("local_sync_refusals", "Operations that the catalog refused"),
-        }
+figures! {
+    /// Counts the writes to the catalog.
+    pub(super) struct Counts {
+        commands: Counter = "local_sync_commands", "Commands sent to the catalog";
+        failures: Counter = "local_sync_failures", "Rounds that failed and were repeated";
+        refusals: Counter = "local_sync_refusals", "Operations that the catalog refused";
     }
 }
 

@@ -10,6 +10,7 @@ use crate::gossip::tags;
 use crate::leader;
 use crate::local::definition::tests::{service, ttl};
 use crate::local::{self, CheckDefinition, Config, Limits, Local, Report, ServiceDefinition};
+use crate::metrics::Metrics;
 use crate::raft;
 use crate::store;
 use crate::store::Reader;
