@@ -50,7 +50,7 @@ impl Api {
             membership: None,
             capacity: Arc::default(),
             newest_kind: Arc::new(store::KIND_NEWEST.into()),
-            pending: Arc::default(),
+            unreplicated: Arc::default(),
         };
         Self {
             config: Arc::clone(&server.config),

@@ -14,9 +14,7 @@ impl Server {
         let Some(pool) = self.wan() else {
             return vec![local];
         };
-        let here = pool.coordinate();
-        let distance = |name: &str| Some(here.distance(&pool.coordinate_of(name)?));
-        in_order(local, &pool.members(), distance)
+        in_order(local, &pool.members(), |name| pool.round_trip(name))
     }
 }
 

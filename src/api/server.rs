@@ -1,7 +1,9 @@
 //! Carries out calls on a server: waits for freshness and for changes, and commits commands.
 
-use std::sync::Arc;
+use std::any::{Any, TypeId};
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -10,7 +12,6 @@ use rand::RngExt;
 use super::capacity::Capacity;
 use super::config::Config;
 use super::error::MethodError;
-use super::methods::coordinate::PendingLocations;
 use super::wire::QueryMeta;
 use crate::clock;
 use crate::gossip::membership::Membership;
@@ -36,7 +37,8 @@ pub(crate) struct Server {
     pub(super) capacity: Arc<Capacity>,
     /// Newest kind of operation that all servers can apply.
     pub(super) newest_kind: Arc<AtomicU16>,
-    pub(super) pending: Arc<PendingLocations>,
+    /// See [`Server::unreplicated`].
+    pub(super) unreplicated: Arc<Mutex<HashMap<TypeId, Arc<dyn Any + Send + Sync>>>>,
 }
 
 /// The index of an answer, and how fresh it is.
@@ -51,6 +53,16 @@ pub struct ReadMeta {
 }
 
 impl Server {
+    /// Gives this server's one `T`. A group of methods keeps there what is not replicated, such as
+    /// writes that wait for a batch.
+    pub(super) fn unreplicated<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
+        let mut all = self.unreplicated.lock().expect("no holder panics");
+        let value = all
+            .entry(TypeId::of::<T>())
+            .or_insert_with(|| Arc::<T>::default());
+        Arc::clone(value).downcast().expect("its type is its key")
+    }
+
     /// Gives the WAN pool, if this server is in one.
     pub(super) fn wan(&self) -> Option<&Pool> {
         self.membership.as_ref()?.wan.as_ref()

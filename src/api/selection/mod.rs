@@ -103,13 +103,12 @@ impl Selection {
         rows: impl Iterator<Item = T> + 'a,
         node: impl Fn(&T) -> &NodeEntry,
     ) -> Box<dyn Iterator<Item = T> + 'a> {
-        let place = |name: &NodeName| Some(state.coordinates.of(name)?.value.coordinate);
-        let Some(origin) = self.near.as_ref().and_then(place) else {
+        let Some(round_trip) = self.near.as_ref().and_then(|it| state.round_trips(it)) else {
             return Box::new(rows);
         };
         let mut rows: Vec<_> = rows.collect();
         rows.sort_by_cached_key(|row| {
-            let distance = place(&node(row).node.name).map(|place| origin.distance(&place));
+            let distance = round_trip(&node(row).node.name);
             (distance.is_none(), distance)
         });
         Box::new(rows.into_iter())

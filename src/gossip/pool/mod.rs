@@ -26,6 +26,7 @@ mod shared;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::oneshot::Sender;
 use tokio::sync::{broadcast, watch};
@@ -213,6 +214,11 @@ impl Pool {
     /// The coordinate of a member as this node last heard it.
     pub fn coordinate_of(&self, name: &str) -> Option<Coordinate> {
         self.shared.protocol().coordinate_of(name)
+    }
+
+    /// Estimates the round-trip time from this node to a member.
+    pub fn round_trip(&self, name: &str) -> Option<Duration> {
+        Some(self.coordinate().distance(&self.coordinate_of(name)?))
     }
 
     /// Whether this name is known as that of a former member.

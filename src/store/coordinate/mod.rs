@@ -1,5 +1,7 @@
 //! The coordinates of nodes. A coordinate goes with its node, and follows it to a new name.
 
+use std::time::Duration;
+
 use super::catalog::snapshot::NodeAnnex;
 use super::catalog::{Catalog, NodeEvent};
 use super::change::{At, Names};
@@ -20,6 +22,15 @@ pub struct Location {
     pub node: NodeName,
     /// Its coordinate, kept as it is and never computed with while applying.
     pub coordinate: Coordinate,
+}
+
+impl super::State {
+    /// Gives a function that estimates the round-trip time from `origin` to a node.
+    pub fn round_trips(&self, origin: &NodeName) -> Option<impl Fn(&NodeName) -> Option<Duration>> {
+        let place = |node: &NodeName| Some(self.coordinates.of(node)?.value.coordinate);
+        let origin = place(origin)?;
+        Some(move |node: &NodeName| Some(origin.distance(&place(node)?)))
+    }
 }
 
 impl Coordinates {

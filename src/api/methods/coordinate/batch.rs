@@ -40,7 +40,7 @@ impl Api {
         let Ok(server) = self.server().cloned() else {
             return;
         };
-        let waiting = Arc::clone(&server.pending);
+        let waiting = pending(&server);
         show_waiting(&waiting, metrics);
         let failures: Counter = metrics.register(
             "directory_coordinates_failures",
@@ -127,13 +127,13 @@ fn show_waiting(waiting: &Arc<PendingLocations>, metrics: &Metrics) {
 /// Commits all pending coordinates. Their senders were authorized one by one.
 async fn flush(server: &Server) -> Result<(), MethodError> {
     loop {
-        let locations = server.pending.take();
+        let locations = pending(server).take();
         if locations.is_empty() {
             return Ok(());
         }
         let operations = vec![crate::store::Operation::Coordinate(locations.clone())];
         if let Err(error) = server.commit(&RequestContext::default(), operations).await {
-            server.pending.give_back(locations);
+            pending(server).give_back(locations);
             return Err(error);
         }
     }
@@ -147,7 +147,7 @@ const COMMAND_MAX: usize = 512;
 
 /// Coordinates that wait to be written: the newest one of each node.
 #[derive(Debug, Default)]
-pub(in crate::api) struct PendingLocations {
+pub(super) struct PendingLocations {
     newest: Mutex<BTreeMap<NodeName, Coordinate>>,
     filled: Notify,
 }
@@ -194,6 +194,10 @@ impl PendingLocations {
     }
 }
 
+/// Gives the coordinates that wait at `server`.
+pub(super) fn pending(server: &Server) -> Arc<PendingLocations> {
+    server.unreplicated()
+}
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
@@ -307,7 +311,7 @@ mod tests {
         let api = api(&tasks).await;
         let refused = api.write(&elsewhere, Update(location("a", 1))).await;
         assert_eq!(refused, Err(MethodError::NoPathToDatacenter));
-        assert_eq!(api.server().unwrap().pending.len(), 0);
+        assert_eq!(pending(api.server().unwrap()).len(), 0);
     }
 
     #[tokio::test(start_paused = true)]
@@ -325,7 +329,7 @@ mod tests {
         assert_eq!(begin.elapsed(), Duration::from_secs(300));
         // Two looks for each report, and one more before the one that never came.
         assert!((21..=41).contains(&looks.get()), "{}", looks.get());
-        let waiting = api.server().unwrap().pending.take();
+        let waiting = pending(api.server().unwrap()).take();
         assert_eq!(waiting, [location("a", looks.get() - 1)]);
     }
 
@@ -337,7 +341,7 @@ mod tests {
         let look = || {
             reports
                 .borrow_mut()
-                .push(api.server().unwrap().pending.take().len());
+                .push(pending(api.server().unwrap()).take().len());
             (3, Coordinate::START)
         };
         let report = api.report("a".parse().unwrap(), look);

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use serde::{Serialize, Serializer};
 
-pub(in crate::api) use self::batch::PendingLocations;
+use self::batch::pending;
 use crate::api::method::{Lookup, Read, Row, Write};
 use crate::api::server::Server;
 use crate::api::wire::{
@@ -133,7 +133,7 @@ impl Write for Update {
     }
 
     async fn run(self, server: &Server, _: &RequestContext) -> Result<(), MethodError> {
-        Ok(server.pending.put(self.0)?)
+        Ok(pending(server).put(self.0)?)
     }
 }
 
