@@ -1,9 +1,9 @@
 //! Keys of Consul for features that do not exist yet. They are refused by name instead of
-//! being ignored, unless their value asks for nothing. And keys that could have no effect here,
-//! whatever they say.
+//! being ignored, unless their value asks for nothing. Keys that could have no effect here
+//! are accepted with any value.
 
 use crate::document::keys::{UNSUPPORTED, asks_for_nothing};
-use crate::document::{Fields, Node, Problem};
+use crate::document::{Fields, FromField as _, Node, Problem};
 
 /// Keys by section.
 const KEYS: [(&str, &[&str]); 12] = [
@@ -225,7 +225,7 @@ pub(super) fn take(fields: &mut Fields<'_>) {
     }
     // Unlike the other features that a key disables, this one exists and cannot be turned off.
     if let Some(mut field) = fields.remove("disable_coordinates")
-        && field.get() == Some(true)
+        && field.filled().and_then(bool::from_field) == Some(true)
     {
         field.refuse::<()>(UNSUPPORTED);
     }

@@ -105,7 +105,10 @@ pub enum SettingValue {
 
 /// Reads everything that `flags` name into one tree; also gives the warnings about the files.
 pub(super) fn merge(flags: &Flags) -> Result<(Node, Vec<Problem>), ConfigError> {
-    let mut whole = Node::default();
+    let mut whole = Node {
+        place: Place::default(),
+        value: Value::Object(Vec::new()),
+    };
     if flags.development {
         whole = whole.merge(Node::parse("flag -dev", DEVELOPMENT)?);
     }

@@ -152,7 +152,13 @@ impl Node {
                     merge_entry(entries, other, free_keys);
                 }
             }
-            (Value::List(items), Value::List(others)) => items.extend(others),
+            (Value::List(items), Value::List(mut others)) => {
+                // The key may want a single value, for which this list stands.
+                if let [only] = &mut others[..] {
+                    only.place.change(|origin| origin.stood_alone = true);
+                }
+                items.extend(others);
+            }
             // An explicit `null` says nothing.
             (_, Value::Null) => return,
             (own, value) => *own = value,

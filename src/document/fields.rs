@@ -61,8 +61,7 @@ pub(crate) fn read<T>(
         return Ok((value, report.skipped.take()));
     }
     if dialect == Dialect::File {
-        // Within a line an unknown key comes first: it may explain the other mistakes.
-        problems.sort_by_key(|it| (it.place.line(), matches!(it.complaint, Complaint::Other(_))));
+        problems.sort_by_key(Problem::rank);
     }
     Err(problems)
 }
@@ -214,7 +213,7 @@ impl Field<'_> {
     fn entries(&mut self) -> Option<Vec<Entry>> {
         match &mut self.node.value {
             Value::Object(entries) => Some(mem::take(entries)),
-            Value::Null => None,
+            Value::Null if self.report.dialect != Dialect::File => None,
             _ => self.expected("an object", "an object"),
         }
     }
@@ -225,6 +224,7 @@ impl Field<'_> {
             path: self.path(),
             left: self.entries().unwrap_or_default(),
             known: Vec::new(),
+            aliases: Vec::new(),
             sections: Vec::new(),
         }
     }
@@ -258,6 +258,8 @@ pub(crate) struct Fields<'a> {
     left: Vec<Entry>,
     /// The names that were asked for in a file, to guess what a misspelt key means.
     known: Vec<&'static str>,
+    /// Names with a second spelling each.
+    aliases: Vec<(&'static str, &'static str)>,
     sections: Vec<(&'static str, Fields<'a>)>,
 }
 
@@ -305,19 +307,21 @@ impl Fields<'_> {
     pub(crate) fn remove(&mut self, name: &'static str) -> Option<Field<'_>> {
         let (report, mut found) = (self.report, None::<Entry>);
         let is_file = report.dialect == Dialect::File;
-        for entry in self
-            .left
-            .extract_if(.., |it| spells(&it.key, name, report.dialect))
-        {
+        let alias = self.aliases.iter().find(|(known, _)| *known == name);
+        let is_named = |it: &mut Entry| {
+            spells(&it.key, name, report.dialect)
+                || alias.is_some_and(|(_, other)| spells(&it.key, other, report.dialect))
+        };
+        for entry in self.left.extract_if(.., is_named) {
             if let Some(first) = found.as_ref().filter(|_| is_file) {
                 let twice = format!("is given twice, first as {:?}", first.key);
                 let path = joined(&self.path, &entry.key);
                 report.note(|| Problem::at(entry.place, twice).below(&path));
-            } else if entry.node.value != Value::Null {
+            } else if is_file || entry.node.value != Value::Null {
                 found = Some(entry);
             }
         }
-        let Entry { key, node, .. } = found?;
+        let Entry { key, node, .. } = found.filter(|it| it.node.value != Value::Null)?;
         let step = Step::Key(if is_file { key.into() } else { name.into() });
         Some(report.field(&self.path, step, node))
     }
@@ -330,12 +334,9 @@ impl Fields<'_> {
     }
 
     /// Has the key `other` count as `name`.
-    pub(crate) fn alias(&mut self, other: &str, name: &str) {
-        for entry in &mut self.left {
-            if spells(&entry.key, other, self.report.dialect) {
-                name.clone_into(&mut entry.key);
-            }
-        }
+    pub(crate) fn alias(&mut self, other: &'static str, name: &'static str) {
+        self.known.push(other);
+        self.aliases.push((name, other));
     }
 
     /// Opens the object at a path such as `tls.defaults`. Several readers may take fields from it.
@@ -348,7 +349,8 @@ impl Fields<'_> {
         let at = open.unwrap_or(self.sections.len());
         if open.is_none() {
             let report = self.report;
-            let missing = report.field("", Step::Key(name.into()), Node::default());
+            let mut missing = report.field("", Step::Key(name.into()), Node::default());
+            missing.node.value = Value::Object(Vec::new());
             let section = self.take(name).unwrap_or(missing).open(report);
             self.sections.push((name, section));
         }

@@ -82,7 +82,9 @@ struct Parser {
 impl Parser {
     fn place(&self) -> Place {
         let place = |source| Place::new(source, Some(self.line.get()));
-        self.source.clone().map(place).unwrap_or_default()
+        let mut place = self.source.clone().map(place).unwrap_or_default();
+        place.change(|origin| origin.position = self.values.get());
+        place
     }
 
     fn node(&self, value: Value) -> Node {

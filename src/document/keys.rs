@@ -9,6 +9,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value as Json, json};
 
 use super::fields::{Field, Fields, FromField};
@@ -220,7 +221,7 @@ pub(crate) fn key_with<T: 'static>(
 }
 
 /// Declares a key that takes a whole number within `range`.
-pub(crate) fn integer<T: TryFrom<i64> + 'static>(
+pub(crate) fn integer<T: TryFrom<i64> + DeserializeOwned + 'static>(
     name: &'static str,
     range: RangeInclusive<i64>,
 ) -> Key<T> {

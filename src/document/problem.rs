@@ -42,6 +42,18 @@ impl Problem {
         self
     }
 
+    /// Orders mistakes by line. Within a line unknown and outer keys come first: they may explain others.
+    pub(super) fn rank(&self) -> impl Ord + use<> {
+        let is_known = matches!(self.complaint, Complaint::Other(_));
+        let position = self.place.0.as_ref().map(|origin| origin.position);
+        (
+            self.place.line(),
+            is_known,
+            self.path.contains('.'),
+            position,
+        )
+    }
+
     /// Words the complaint as HTTP clients know it from Consul.
     pub(crate) fn in_body(&self) -> String {
         match (&self.complaint, &*self.path) {

@@ -10,22 +10,43 @@ pub(crate) const DEPTH_MAX: usize = 32;
 
 /// The origin of a value. Values of request bodies have none, which is the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Place(Option<Arc<(Arc<str>, Option<usize>)>>);
+pub(crate) struct Place(pub(crate) Option<Arc<Origin>>);
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Origin {
+    /// A file, or a source without lines such as `flag -bind`.
+    pub(crate) source: Arc<str>,
+    /// The line, from 1.
+    pub(crate) line: Option<usize>,
+    /// Orders the values of a JSON file that share a line.
+    pub(crate) position: usize,
+    /// Whether the value was a list of one, which merging appended to the list of an earlier file.
+    pub(crate) stood_alone: bool,
+}
 
 impl Place {
-    /// Names a line, from 1, of a file; or a source without lines, as `flag -bind`.
+    /// Names a file and its line, or a flag.
     pub(crate) fn new(source: impl Into<Arc<str>>, line: Option<usize>) -> Self {
-        Self(Some(Arc::new((source.into(), line))))
+        Self(Some(Arc::new(Origin {
+            source: source.into(),
+            line,
+            ..Origin::default()
+        })))
+    }
+
+    /// Adds to what is known of the origin.
+    pub(crate) fn change(&mut self, change: impl FnOnce(&mut Origin)) {
+        self.0.as_mut().map(Arc::make_mut).map(change);
     }
 
     /// Gives the file or flag.
     pub(crate) fn source(&self) -> Option<&str> {
-        Some(&self.0.as_ref()?.0)
+        Some(&self.0.as_ref()?.source)
     }
 
     /// Gives the line in the file.
     pub(crate) fn line(&self) -> Option<usize> {
-        self.0.as_ref()?.1
+        self.0.as_ref()?.line
     }
 }
 

@@ -34,7 +34,14 @@ impl Field<'_> {
     }
 
     /// Reads a whole number within `range`, which a `T` must be able to hold.
-    pub(crate) fn integer<T: TryFrom<i64>>(&mut self, range: RangeInclusive<i64>) -> Option<T> {
+    pub(crate) fn integer<T: TryFrom<i64> + DeserializeOwned>(
+        &mut self,
+        range: RangeInclusive<i64>,
+    ) -> Option<T> {
+        if self.dialect() == Dialect::Journal {
+            // An earlier release may have had a wider range.
+            return self.deserialize();
+        }
         if let Value::Number(number) = self.scalar()
             && let Some(number) = number.as_i64().filter(|number| range.contains(number))
         {
@@ -61,13 +68,14 @@ impl Field<'_> {
         }
     }
 
-    /// Gives the value; of a list of one in a file, its item.
+    /// Gives the value; of a list of one in a file its item, and of several such files the last.
     fn scalar(&mut self) -> &mut Value {
         while self.dialect() == Dialect::File
             && let Value::List(items) = &mut self.node.value
-            && let [only] = &mut items[..]
+            && let [earlier @ .., last] = &mut items[..]
+            && (earlier.is_empty() || last.place.0.as_ref().is_some_and(|it| it.stood_alone))
         {
-            self.node = mem::take(only);
+            self.node = mem::take(last);
         }
         &mut self.node.value
     }
@@ -130,7 +138,7 @@ from_field! {
     },
     // A bare address is refused: it may be a slip that shuts all others out.
     Network => |field| field.parse("a network such as \"10.0.0.0/8\"", |text| {
-        let network = text.parse::<ipnet::IpNet>().map(Self::from);
+        let network = text.parse().map(Self::truncated);
         network.map_err(|_| format!("{text:?} is not a network such as \"10.0.0.0/8\""))
     }),
 }

@@ -95,7 +95,7 @@ impl ServiceDraft {
             service.port = named_port.into();
         }
         let mut checks = fields.with("Checks", |it| it.several(CheckDraft::of_service));
-        fields.take("Token");
+        unused(fields, "Token");
         if fields.dialect() == Dialect::File {
             checks.extend(fields.with("Check", |it| it.several(CheckDraft::of_service)));
             fields.unsupported(&["connect", "kind", "namespace", "partition", "proxy"]);
@@ -145,12 +145,20 @@ pub(super) fn validate_service(row: NodeService<'_>) -> Result<Service, DraftErr
 fn default_port(field: &mut Field<'_>) -> Option<u16> {
     let ports = field.several(|port| {
         port.object(|fields| {
-            fields.take("Name");
+            unused(fields, "Name");
             (fields.get("Default"), fields.get("Port"))
         })
     })?;
     let default = ports.iter().find(|(is_default, _)| *is_default);
     default.or(ports.first()).map(|(_, port)| *port)
+}
+
+/// Takes a text that has no effect. In a body any value will do.
+fn unused(fields: &mut Fields<'_>, name: &'static str) -> String {
+    fields.with(name, |field| match field.dialect() {
+        Dialect::File => field.get(),
+        _ => None,
+    })
 }
 
 /// Refuses a namespace or partition other than the default one.
@@ -163,7 +171,7 @@ fn only_default(field: &mut Field<'_>) -> Option<()> {
 impl CheckDraft {
     /// Reads a check that stands by itself. In a file its id may stand for its name.
     pub(crate) fn from_fields(fields: &mut Fields<'_>) -> Self {
-        fields.take("Token");
+        unused(fields, "Token");
         let mut draft = Self::read(fields, "ID");
         draft.service_id = fields.get("ServiceID");
         if fields.dialect() == Dialect::File && draft.name.is_empty() {
@@ -175,12 +183,14 @@ impl CheckDraft {
     /// Reads a check within its service. An empty object is ignored.
     fn of_service(field: &mut Field<'_>) -> Option<Self> {
         let is_file = field.dialect() == Dialect::File;
-        let draft = field.object(|fields| {
+        let (owner, draft) = field.object(|fields| {
             // The check belongs to the service that it comes with, whatever it says itself.
-            fields.take("ServiceID");
-            Self::read(fields, if is_file { "ID" } else { "CheckID" })
-        });
-        let draft = draft.filter(|draft| *draft != Self::default())?;
+            let id = if is_file { "ID" } else { "CheckID" };
+            (unused(fields, "ServiceID"), Self::read(fields, id))
+        })?;
+        if owner.is_empty() && draft == Self::default() {
+            return None;
+        }
         if is_file {
             // Its service validates it again, but here a complaint has the check's own line.
             field.accept(draft.clone().into_definition())?;
@@ -190,9 +200,9 @@ impl CheckDraft {
 
     fn read(fields: &mut Fields<'_>, id: &'static str) -> Self {
         if fields.dialect() == Dialect::File {
-            fields.alias("CheckID", "id");
-            fields.alias("ScriptArgs", "args");
-            fields.take("Token");
+            fields.alias("CheckID", "ID");
+            fields.alias("ScriptArgs", "Args");
+            unused(fields, "Token");
             fields.unsupported(&["proxy_grpc", "proxy_http"]);
         } else {
             fields.skip(&["ProxyHTTP", "ProxyGRPC"]);
@@ -248,7 +258,7 @@ impl CheckDraft {
 }
 
 fn read_settings(fields: &mut Fields<'_>) -> Settings {
-    let (script_args, args): (_, Vec<_>) = (fields.get("ScriptArgs"), fields.get("Args"));
+    let (args, script_args): (Vec<_>, _) = (fields.get("Args"), fields.get("ScriptArgs"));
     let (h2ping, h2ping_use_tls): (String, Option<_>) =
         (fields.get("H2PING"), fields.get("H2PingUseTLS"));
     Settings {

@@ -19,6 +19,12 @@ pub struct Network {
 pub struct NetworkError(pub String);
 
 impl Network {
+    /// Clears the bits of the address that do not count.
+    #[must_use]
+    pub fn truncated(self) -> Self {
+        ipnet::IpNet::new(self.address, self.prefix).map_or(self, Self::from)
+    }
+
     /// Whether `ip` is in it. An IPv4 address mapped into IPv6 is the IPv4 address.
     pub fn contains(&self, ip: IpAddr) -> bool {
         match (self.address, ip.to_canonical()) {

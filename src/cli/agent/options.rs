@@ -34,6 +34,7 @@ struct Flag {
     kind: Kind,
     key: &'static str,
     help: &'static str,
+    is_hidden: bool,
 }
 
 /// The kind of a flag's [`SettingValue`], with the word for it in the help.
@@ -47,10 +48,17 @@ enum Kind {
 }
 
 macro_rules! flags {
-    ($($(#[doc = $help:literal])* $name:literal $kind:ident $(($word:literal))? => $key:literal,)*) => {
-        const FLAGS: &[Flag] = &[$(
-            Flag { name: $name, kind: Kind::$kind $(($word))?, key: $key, help: concat!($($help),*) }
-        ),*];
+    ($(
+        $(#[doc = $help:literal])+
+        $name:literal $kind:ident $(($word:literal))? => $key:literal $($hidden:ident)?,
+    )*) => {
+        const FLAGS: &[Flag] = &[$(Flag {
+            name: $name,
+            kind: Kind::$kind $(($word))?,
+            key: $key,
+            help: concat!($($help),+),
+            is_hidden: !stringify!($($hidden)?).is_empty(),
+        }),*];
     };
 }
 
@@ -164,26 +172,38 @@ flags! {
     /// Metadata of this node; may be repeated.
     "node-meta" Pair("key:value") => "node_meta",
 
-    // Flags without help are hidden. herald lacks their features, which may only be turned off.
-    "allow-write-http-from" Item("network") => "http_config.allow_write_http_from",
-    "disable-host-node-id" Boolean => "disable_host_node_id",
-    "grpc-port" Number("port") => "ports.grpc",
-    "grpc-tls-port" Number("port") => "ports.grpc_tls",
-    "https-port" Number("port") => "ports.https",
-    "non-voting-server" Boolean => "non_voting_server",
-    "primary-gateway" Item("address") => "primary_gateways",
-    "read-replica" Boolean => "read_replica",
-    "recursor" Item("address") => "recursors",
-    "syslog" Boolean => "enable_syslog",
-    "ui-content-path" Text("path") => "ui_content_path",
-    "ui-dir" Text("path") => "ui_dir",
+    // herald lacks the features of the hidden flags, which may only be turned off.
+    /// Network that may write over HTTP.
+    "allow-write-http-from" Item("network") => "http_config.allow_write_http_from" hidden,
+    /// Make no node id of the host: it never is.
+    "disable-host-node-id" Boolean => "disable_host_node_id" hidden,
+    /// Port for gRPC: only -1, off.
+    "grpc-port" Number("port") => "ports.grpc" hidden,
+    /// Port for gRPC with TLS: only -1, off.
+    "grpc-tls-port" Number("port") => "ports.grpc_tls" hidden,
+    /// Port for HTTPS: only -1, off.
+    "https-port" Number("port") => "ports.https" hidden,
+    /// Whether a server never votes: only false.
+    "non-voting-server" Boolean => "non_voting_server" hidden,
+    /// Gateway to another datacenter.
+    "primary-gateway" Item("address") => "primary_gateways" hidden,
+    /// Whether a server never votes: only false.
+    "read-replica" Boolean => "read_replica" hidden,
+    /// Name server for other domains.
+    "recursor" Item("address") => "recursors" hidden,
+    /// Log to syslog: only false.
+    "syslog" Boolean => "enable_syslog" hidden,
+    /// Path of the page for people: only /ui/.
+    "ui-content-path" Text("path") => "ui_content_path" hidden,
+    /// Directory of another page for people.
+    "ui-dir" Text("path") => "ui_dir" hidden,
 }
 
 impl Flag {
     fn argument(&self) -> Arg {
         let help = self.help.trim().trim_end_matches('.');
         let flag = Arg::new(self.name).long(self.name);
-        let flag = flag.help(help).hide(help.is_empty());
+        let flag = flag.help(help).hide(self.is_hidden);
         match self.kind {
             Kind::Boolean => flag.num_args(0..=1).value_parser(value_parser!(bool)),
             Kind::Text(word) => flag.value_name(word),

@@ -381,3 +381,25 @@ fn only_what_a_restart_changes_is_said_to_need_one() {
     );
     assert!(before.needing_restart(&before).is_empty());
 }
+
+#[test]
+fn fields_without_effect_and_second_spellings_are_validated_too() {
+    for (fields, part) in [
+        (r#""check": {"service_id": "x"}"#, "TTL must be > 0"),
+        (r#""token": 1"#, "token: expected a string"),
+        (r#""tagged_addresses": {"a": null}"#, "expected an object"),
+        (
+            r#""check": {"id": "a", "check_id": "b"}"#,
+            "check_id: is given twice",
+        ),
+        (
+            r#""check": {"args": [], "script_args": []}"#,
+            "script_args: is given twice",
+        ),
+        (r#""check": {"chek_id": "a"}"#, "did you mean check_id?"),
+    ] {
+        let text = complaint(&format!(r#"{{"service": {{"name": "web", {fields}}}}}"#));
+        assert!(text.contains(part), "{text}");
+    }
+    assert!(read(r#"{"check_allowed_networks": ["010.0.0.0/8"]}"#).is_err());
+}

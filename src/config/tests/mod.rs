@@ -415,6 +415,16 @@ fn a_list_of_one_stands_for_its_member() {
 }
 
 #[test]
+fn of_lists_of_one_in_several_files_the_last_counts_for_a_single_value() {
+    let directory = Directory::new();
+    directory.write("a.json", r#"{"datacenter": ["a"], "retry_join": ["a"]}"#);
+    directory.write("b.json", r#"{"datacenter": ["b"], "retry_join": ["b"]}"#);
+    let config = load(&[&directory.0], Vec::new()).unwrap();
+    assert_eq!(config.identity.datacenter.as_str(), "b");
+    assert_eq!(config.gossip.lan.join.retry, ["a", "b"]);
+}
+
+#[test]
 fn whole_numbers_may_be_written_with_a_point() {
     let config = read(r#"{"ports": {"dns": 8601.0, "http": 8.5e3}}"#).unwrap();
     assert_eq!(config.dns.unwrap().port, 8601);
