@@ -197,7 +197,11 @@ impl View {
             return Ok(None);
         }
         let news = match &self.last {
-            Some(last) if self.of_events => new_events(last, content.get())?,
+            Some(last) if self.of_events => match new_events(last, content.get())? {
+                // The agent has only forgotten old events.
+                none if none == "[]" => return Ok(None),
+                events => events,
+            },
             _ => content.get().to_owned(),
         };
         self.last = Some(content.get().to_owned());

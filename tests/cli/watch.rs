@@ -104,6 +104,7 @@ async fn a_program_gets_each_event_once() {
         indexed(10, r#"[{"ID":"a"}]"#),
         indexed(10, r#"[{"ID":"a"}]"#),
         indexed(5, r#"[{"ID":"a"},{"ID":"b"},{"ID":"c"}]"#),
+        indexed(1, "[]"),
         indexed(7, r#"[{"ID":"c"},{"ID":"d"}]"#),
     ])
     .await;
