@@ -1,7 +1,8 @@
 //! Clients of the own interfaces: HTTP (plain, over TLS or a Unix socket) for the
 //! command line, DNS for the demo and the tests.
 //!
-//! Both bound what they read and how long they wait; neither knows about agents or the catalog.
+//! `exchange` makes one HTTP request, also for checks, and `explanation` has the answer of `explain`.
+//! The clients bound what they read and how long they wait; neither knows about agents or the catalog.
 
 pub(crate) mod address;
 pub mod dig;

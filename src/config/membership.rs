@@ -1,4 +1,4 @@
-//! The pools that an agent is in, checked.
+//! Settings of the LAN and WAN gossip pools.
 
 use std::fs::File;
 use std::io::{self, Read as _};

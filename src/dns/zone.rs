@@ -1,4 +1,6 @@
 //! The zone's own records: SOA, NS and `ns.<zone>`, and answers that say that there is nothing.
+//!
+//! It also answers names that spell an address, and concludes each answer.
 
 use std::net::IpAddr;
 use std::sync::Arc;

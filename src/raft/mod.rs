@@ -5,7 +5,7 @@
 //! gives commands their meaning; `leader` chooses the servers.
 //!
 //! **Invariant**: acknowledged means durable on a majority and applied here.
-//! **Invariant**: openraft is named in this module only.
+//! **Invariant**: of the library, only this module names openraft. The bench of the log does too.
 
 mod core;
 mod error;

@@ -2,8 +2,8 @@
 //! services, checks.
 //!
 //! Everything here is valid by construction: a value of one of these types has passed the checks
-//! that its constructor documents. No serde attributes, no I/O, no async: the edges (`http::json`
-//! and later the agent RPC and the log) convert to and from their own encodings.
+//! that its constructor documents. No serde attributes, no I/O, no async: the edges (HTTP,
+//! the agent RPC and the log) convert to and from their own encodings.
 //!
 //! **Invariant**: names compare without regard to ASCII case (RFC 4343 §3) and keep the spelling
 //! in which they were registered.

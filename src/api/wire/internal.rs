@@ -1,4 +1,4 @@
-//! Events and keys.
+//! Records of the `Internal` methods: user events and the gossip keyring.
 
 use super::{Map, QueryMeta, QueryOptions, Text, record};
 

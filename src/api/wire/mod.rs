@@ -4,9 +4,13 @@
 //! text from the state or from a server's answer. An absent or nil field reads as the zero of its
 //! type, and unknown keys are skipped. The methods validate what was read.
 //!
+//! `node` and `service` have the rows. A registration is read from JSON in `body`, refused or accepted in
+//! `validate`, and becomes entries of the catalog in `model`.
+//!
 //! Source: the recorded calls in `tests/vectors/rpc`.
 
 mod body;
+mod fragment;
 mod header;
 mod internal;
 pub(crate) mod json;
@@ -18,13 +22,13 @@ pub(crate) mod record;
 mod reply;
 mod request;
 mod rest;
-mod rows;
 mod service;
 mod status;
 mod validate;
 mod value;
 mod write;
 
+pub(crate) use self::fragment::{Rows, read_answer};
 pub(crate) use self::header::{Header, WriteHeader, with_header};
 pub(crate) use self::internal::*;
 pub(crate) use self::model::{RegisterError, parse_filled};
@@ -34,7 +38,6 @@ pub(crate) use self::record::record;
 #[cfg(test)]
 pub(crate) use self::reply::*;
 pub(crate) use self::request::*;
-pub(crate) use self::rows::{Rows, read_answer};
 pub(crate) use self::service::*;
 pub(crate) use self::status::*;
 pub(crate) use self::value::{

@@ -1,4 +1,4 @@
-//! What all reads have in common: options, where the caller is, and what is said of a result.
+//! The parts of every read: its options, the place of its caller, and the index of its result.
 
 use super::{Text, record};
 

@@ -1,4 +1,4 @@
-//! What the catalog keeps of services and checks for their agents alone: see [`Rest`].
+//! Fields of services and checks that herald does not use, kept to be given back: see [`Rest`].
 //!
 //! **Invariant**: names are only added. What one release has kept, later ones give back.
 

@@ -3,7 +3,8 @@
 //!
 //! Blocks and assigned objects are the same. A block that is repeated adds to the first, member by
 //! member; lists add up, and so do repeated `service`, `services`, `check` and `checks`, of which a
-//! label is the name. Of any other key that is repeated the last value counts. Labels of other blocks are keys of the objects within. Items may stand
+//! label is the name. Of any other key that is repeated the last value counts.
+//! Labels of other blocks are keys of the objects within. Items may stand
 //! on one line, with or without commas. `${…}` is left as it is. A text that begins with `{` is
 //! JSON.
 

@@ -1,4 +1,6 @@
 //! Streams that go out: looks, push/pulls, and the requests of the protocol.
+//!
+//! A look is a push/pull before a join that shows nothing of this node.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -56,7 +56,6 @@ impl Broadcasts {
     pub fn fill(
         &mut self,
         room: &mut Room<'_>,
-
         transmits_max: u32,
         mut dropped: impl FnMut(Option<&Name>),
     ) {

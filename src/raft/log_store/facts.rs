@@ -6,9 +6,9 @@ use crate::raft::types::{LogId, ServerId, Vote};
 
 use super::record::{RecordError, decode, encode, field};
 
-/// Declares each fact: its field in [`Facts`], which is also its key on disk, and its [`Fact`].
+/// Declares each fact: its key on disk, its field in [`Facts`], and its [`Fact`].
 macro_rules! facts {
-    ($($(#[$doc:meta])* $name:ident: $variant:ident($type:ty),)*) => {
+    ($($(#[$doc:meta])* $key:literal $name:ident: $variant:ident($type:ty),)*) => {
         /// The values that the log keeps beside its entries.
         #[derive(Clone, Debug, Default, PartialEq, Eq)]
         pub(super) struct Facts {
@@ -25,7 +25,7 @@ macro_rules! facts {
             /// Gives the key and the octets under which the fact is stored.
             pub(super) fn encode(&self) -> (&'static str, Vec<u8>) {
                 match self {
-                    $(Self::$variant(value) => (stringify!($name), encode(value)),)*
+                    $(Self::$variant(value) => ($key, encode(value)),)*
                 }
             }
         }
@@ -37,7 +37,7 @@ macro_rules! facts {
             /// [`RecordError`]: the octets are damaged, or no fact has that name.
             pub(super) fn read(&mut self, name: &str, body: &[u8]) -> Result<(), RecordError> {
                 self.set(match name {
-                    $(stringify!($name) => Fact::$variant(decode(body)?),)*
+                    $($key => Fact::$variant(decode(body)?),)*
                     other => return Err(field("the name of a fact", &other)),
                 });
                 Ok(())
@@ -55,15 +55,15 @@ macro_rules! facts {
 
 facts! {
     /// The leader or candidate that this server has voted for.
-    vote: Vote(Vote),
+    "vote" vote: Vote(Vote),
     /// The last position known to be committed.
-    committed: Committed(LogId),
+    "committed" committed: Committed(LogId),
     /// The last entry that was removed from the start of the log.
-    purged: Purged(LogId),
+    "purged" purged: Purged(LogId),
     /// The cluster that this server is in.
-    cluster: Cluster(u128),
+    "cluster" cluster: Cluster(u128),
     /// The server whose log this is.
-    owner: Owner(ServerId),
+    "owner" owner: Owner(ServerId),
     /// A record about snapshots. The format has it, but no server writes it.
-    snapshot: Snapshot(Bytes),
+    "snapshot" snapshot: Snapshot(Bytes),
 }

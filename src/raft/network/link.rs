@@ -37,7 +37,7 @@ const WRITE_OCTETS: usize = 256 << 10;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a silent server is noticed.
 const TICK: Duration = Duration::from_millis(250);
-/// The number of pings, whose answers no caller awaits.
+/// The request number that pings carry; no caller awaits their answers.
 const NOBODY: u64 = 0;
 
 pub(super) type LinkReader = FrameReader<ReadHalf<Box<dyn Octets>>>;

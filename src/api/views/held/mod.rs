@@ -1,5 +1,6 @@
 //! The catalog of a client agent, assembled from pictures of single services and nodes.
 //!
+//! A picture is a server's answer about one name.
 //! Owns what a new picture means for what is held. One command applies each picture, so that no reader
 //! sees a part of it.
 //!

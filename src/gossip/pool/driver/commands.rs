@@ -10,7 +10,7 @@ use crate::gossip::wire::{Message, StreamMessage};
 use crate::types::MemberStatus;
 
 impl Driver {
-    /// Carries out a command, even if its caller has given up. Changes of the members are published
+    /// Carries out a command, even if its caller has given up. `Apply` and `Merge` publish the members
     /// before the reply, so that the caller finds them.
     pub(super) fn command(&mut self, protocol: &mut Serf, command: Command) {
         match command {

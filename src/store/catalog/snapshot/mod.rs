@@ -1,6 +1,6 @@
 //! Sections 1 to 3 of a snapshot: the indexes, all services, then each node with what is on it.
 //!
-//! One other table has its rows with the nodes here: see [`NodeAnnex`].
+//! Coordinates lie with their nodes here, where earlier builds look for them: see [`NodeAnnex`].
 
 mod build;
 mod gathering;
