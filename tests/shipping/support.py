@@ -1,0 +1,46 @@
+"""Helpers of the programs in this folder, which test a built herald from outside. They need root."""
+
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+def run(*command, **options):
+    """Runs a program and returns its output. Fails with that output unless the program exits with 0."""
+    options = {"timeout": 300, **options}
+    done = subprocess.run(list(map(str, command)), capture_output=True, text=True, **options)
+    assert done.returncode == 0, f"{command} exited with {done.returncode}:\n{done.stdout}{done.stderr}"
+    return done.stdout.strip()
+
+
+def install(*packages):
+    """Installs missing Debian packages."""
+    subprocess.run([ROOT / ".ci/install", *packages], check=True)
+
+
+def eventually(what, probe, seconds=60):
+    """Calls `probe` until it returns a true value, and returns that. Fails after `seconds`."""
+    deadline = time.monotonic() + seconds
+    while True:
+        try:
+            if last := probe():
+                return last
+        except (AssertionError, OSError) as error:
+            last = error
+        assert time.monotonic() < deadline, f"not within {seconds} s: {what}; last seen: {last}"
+        time.sleep(0.1)
+
+
+def isolate():
+    """Runs this program again in network, mount and process namespaces of its own, with loopback up.
+
+    The kernel ends all processes that the program has started when it exits.
+    """
+    if os.getpid() != 1:
+        namespaces = ["--net", "--mount-proc", "--pid", "--fork", "--kill-child"]
+        os.execvp("unshare", ["unshare", *namespaces, sys.executable, "-u", *sys.argv])
+    run("ip", "link", "set", "lo", "up")
