@@ -96,6 +96,20 @@ pub fn is_effective(letter: char) -> bool {
         )
 }
 
+/// Warns, once for each `feature`, that the system refuses something which the agent can run without.
+///
+/// Emulators and sandboxes refuse socket options that Linux has.
+pub(crate) fn optional(feature: &'static str, outcome: Result<(), impl std::fmt::Display>) {
+    static REFUSED: std::sync::Mutex<Vec<&str>> = std::sync::Mutex::new(Vec::new());
+    if let Err(error) = outcome
+        && let Ok(mut refused) = REFUSED.lock()
+        && !refused.contains(&feature)
+    {
+        refused.push(feature);
+        tracing::warn!(target: "herald::agent", "going on without {feature}: {error}");
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;

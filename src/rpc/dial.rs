@@ -9,12 +9,19 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpSocket, TcpStream};
 
 use super::{Octets, octet};
+use crate::log::optional;
 use crate::tls::Tls;
 
 /// Silence after which the system asks whether a peer is still there, and how often.
-pub(super) const KEEP_ALIVE: TcpKeepalive = TcpKeepalive::new()
+const KEEP_ALIVE: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(30))
     .with_interval(Duration::from_secs(30));
+
+/// Has `socket` send without delay, and notice a peer that is gone.
+pub(super) fn tune(socket: &Socket) {
+    optional("TCP_NODELAY", socket.set_tcp_nodelay(true));
+    optional("TCP keepalive", socket.set_tcp_keepalive(&KEEP_ALIVE));
+}
 
 /// Opens a connection whose first octet, inside TLS where there is any, is `first`.
 ///
@@ -37,8 +44,7 @@ pub(super) async fn dial_from(
 ) -> io::Result<Box<dyn Octets>> {
     let connected = connect(source, server).await;
     let mut connection = connected.map_err(|error| refused(server, &error))?;
-    connection.set_nodelay(true)?;
-    SockRef::from(&connection).set_tcp_keepalive(&KEEP_ALIVE)?;
+    tune(&SockRef::from(&connection));
     let mut connection: Box<dyn Octets> = match tls {
         None => Box::new(connection),
         Some(tls) => {

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::codec::Budget;
 use super::connection::Server;
 use super::counts::{Counts, Refusal};
-use super::dial::KEEP_ALIVE;
+use super::dial::tune;
 use super::serve::Calls;
 use super::shares::Shares;
 use super::{ConnectionHandler, Service, serve, yamux};
@@ -201,9 +201,8 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     socket.set_nonblocking(true)?;
     socket.set_reuse_address(true)?;
-    // Connections inherit both.
-    socket.set_tcp_keepalive(&KEEP_ALIVE)?;
-    socket.set_tcp_nodelay(true)?;
+    // Connections inherit the options.
+    tune(&socket);
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
     TcpListener::from_std(socket.into())
