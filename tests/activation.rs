@@ -11,7 +11,7 @@ use tokio::net::{TcpStream, UdpSocket};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::timeout;
 
-use crate::cli::{LIMIT, program, signal};
+use crate::cli::{LIMIT, command, program, signal};
 use crate::support::directory::Directory;
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/peers/socket_parent.py");
@@ -137,4 +137,31 @@ async fn what_is_asked_while_no_agent_runs_is_answered_by_the_next_one() {
     let lines = log.lines().filter(|line| line.contains(closed));
     let strays = lines.filter(|line| line.ends_with("(udp), named \"stray\""));
     assert_eq!(strays.count(), 2, "{log}");
+}
+
+#[tokio::test]
+async fn a_server_without_a_quorum_reports_readiness_before_it_joins() {
+    let directory = Directory::new();
+    let path = directory.0.join("notify");
+    let manager = tokio::net::UnixDatagram::bind(&path).unwrap();
+    let silent = std::net::TcpListener::bind((HOST, 0)).unwrap();
+    let mut agent = command(
+        program(),
+        &["agent", "-server", "-bootstrap-expect=3", "-bind=127.0.0.1"],
+    );
+    agent
+        .args(
+            ["dns", "http", "serf-lan", "serf-wan", "server"].map(|name| format!("-{name}-port=0")),
+        )
+        .arg(format!("-data-dir={}", directory.0.display()))
+        .arg(format!("-join={}", silent.local_addr().unwrap()))
+        .env("NOTIFY_SOCKET", path);
+    let _agent = agent.stdout(Stdio::null()).spawn().unwrap();
+
+    let mut message = [0; 64];
+    let length = timeout(LIMIT, manager.recv(&mut message))
+        .await
+        .unwrap()
+        .unwrap();
+    assert_eq!(&message[..length], b"READY=1\n");
 }

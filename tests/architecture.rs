@@ -69,7 +69,7 @@ const OPEN: [&str; 12] = [
 ];
 
 /// Where each framework may be named: modules, or paths below one.
-const HOMES: [(&str, &[&str]); 23] = [
+const HOMES: [(&str, &[&str]); 24] = [
     ("aes_gcm", &["gossip"]),
     ("anyhow", &["cli", "main"]),
     ("axum", &["http"]),
@@ -82,10 +82,19 @@ const HOMES: [(&str, &[&str]); 23] = [
     ("hyper", &["health", "http", "client"]),
     ("hyper_util", &["health", "http", "client"]),
     ("listenfd", &["activation"]),
+    ("sd_notify", &["activation"]),
     ("mimalloc", &["main"]),
     (
         "nix",
-        &["activation", "health", "dns", "config", "agent", "raft"],
+        &[
+            "activation",
+            "health",
+            "dns",
+            "config",
+            "agent",
+            "raft",
+            "cli",
+        ],
     ),
     ("regex", &["cli", "config", "filter", "gossip"]),
     ("ring", &["raft", "tls"]),

@@ -44,7 +44,7 @@ use crate::local::{Local, NodeCount};
 use crate::metrics::Metrics;
 use crate::task::Tasks;
 use crate::types::MemberStatus;
-use crate::{dns, events, http, local, raft, rpc};
+use crate::{activation, dns, events, http, local, raft, rpc};
 
 pub use crate::raft::{RecoverError, StoppedServer};
 pub use banner::{GREETING, banner};
@@ -342,6 +342,8 @@ async fn start_parts(
         }
         listener.serve(handlers, &metrics, &layers.front);
     }
+    // Before the joins: the boot of a machine must not wait for other machines.
+    activation::notify::ready();
     join_others(config, &membership, &ending, &layers.middle).await?;
     Ok(Handles {
         raft,

@@ -193,14 +193,15 @@ impl Config {
     }
 
     /// Has DNS and HTTP take over those of `sockets` that are where they listen. The others are closed.
-    pub fn listen_on(&mut self, sockets: &Sockets) {
+    pub fn listen_on(&mut self, mut sockets: Sockets) {
         let datagrams = self.dns_addresses();
         let listeners = [datagrams.as_slice(), &self.http.listen].concat();
-        sockets.keep(&datagrams, &listeners);
+        let workers = self.dns.as_ref().map_or(0, dns::Config::worker_count);
+        sockets.keep(&datagrams, &listeners, workers);
         if let Some(dns) = &mut self.dns {
             dns.sockets = sockets.clone();
         }
-        self.http.sockets = sockets.clone();
+        self.http.sockets = sockets;
     }
 
     /// The networks of this machine's interfaces as they are now, for

@@ -17,6 +17,7 @@ use std::time::Duration;
 use socket2::{Domain, Socket, Type};
 
 use super::config::Config;
+use crate::log::optional;
 
 /// A worker blocks in the kernel no longer than this before it looks whether it shall stop.
 pub(crate) const WAIT_MAX: Duration = Duration::from_millis(100);
@@ -69,7 +70,7 @@ pub(crate) struct Bound {
     pub(crate) address: SocketAddr,
     /// The TCP listener, in non-blocking mode.
     pub(crate) listener: TcpListener,
-    /// One for each worker; a socket that was handed over is the one of all.
+    /// One for each worker. Workers share sockets if fewer were handed over.
     pub(crate) datagrams: Vec<Arc<Datagrams>>,
 }
 
@@ -108,14 +109,15 @@ fn bind_one(address: SocketAddr, config: &Config, workers: usize) -> Result<Boun
     let only_v6 = address.is_ipv6() && !stands_for_both(address, config);
     let listener = match config.sockets.listener(address) {
         Some(listener) => listener.set_nonblocking(true).map(|()| listener),
-        None => listen(address, only_v6),
+        None => listen(address, only_v6).inspect(|listener| config.sockets.store(listener)),
     };
     let listener = listener.map_err(failed("tcp", address))?;
     let address = listener.local_addr().map_err(failed("tcp", address))?;
-    let datagrams = match config.sockets.datagrams(address) {
-        Some(socket) => Datagrams::adopt(socket, address, config)
-            .map(|socket| std::iter::repeat_n(Arc::new(socket), workers).collect()),
-        None => share_port(address, only_v6, config, workers),
+    let inherited = config.sockets.datagrams(address);
+    let datagrams = if inherited.is_empty() {
+        share_port(address, only_v6, config, workers)
+    } else {
+        adopt_all(inherited, address, config, workers)
     };
     let datagrams = datagrams.map_err(failed("udp", address))?;
     Ok(Bound {
@@ -123,6 +125,18 @@ fn bind_one(address: SocketAddr, config: &Config, workers: usize) -> Result<Boun
         listener,
         datagrams,
     })
+}
+
+/// Spreads the sockets that were handed over among the workers.
+fn adopt_all(
+    sockets: Vec<UdpSocket>,
+    address: SocketAddr,
+    config: &Config,
+    workers: usize,
+) -> io::Result<Vec<Arc<Datagrams>>> {
+    let adopt = |socket| Datagrams::adopt(socket, address, config).map(Arc::new);
+    let adopted: Vec<_> = sockets.into_iter().map(adopt).collect::<io::Result<_>>()?;
+    Ok(adopted.into_iter().cycle().take(workers).collect())
 }
 
 /// A UDP socket for each worker, all on one port: the kernel spreads the clients over them.
@@ -173,6 +187,7 @@ impl Datagrams {
         // messages.
         system::prepare(&socket, address)?;
         socket.bind(&address.into())?;
+        config.sockets.store(&socket);
         Self::new(socket.into(), address, config)
     }
 
@@ -194,7 +209,10 @@ impl Datagrams {
             address,
             inode,
         };
-        this.resize(config.receive_buffer_octets)?;
+        optional(
+            "a larger queue for DNS queries",
+            this.resize(config.receive_buffer_octets),
+        );
         Ok(this)
     }
 
@@ -328,7 +346,8 @@ pub(super) mod system {
     }
 
     pub(super) fn prepare(socket: &Socket, address: SocketAddr) -> io::Result<()> {
-        setsockopt(socket, sockopt::ReceiveTimestampns, &true)?;
+        let stamps = setsockopt(socket, sockopt::ReceiveTimestampns, &true);
+        super::optional("receive time stamps, by which DNS sheds overload", stamps);
         if address.ip().is_unspecified() {
             if address.is_ipv6() {
                 setsockopt(socket, sockopt::Ipv6RecvPacketInfo, &true)?;

@@ -58,7 +58,9 @@ pub(crate) async fn listen(
             Some(listener) => listener
                 .set_nonblocking(true)
                 .and_then(|()| TcpListener::from_std(listener)),
-            None => TcpListener::bind(address).await,
+            None => TcpListener::bind(address)
+                .await
+                .inspect(|listener| sockets.store(listener)),
         };
         let listener = listener.map_err(error)?;
         let bound = listener.local_addr().map_err(error)?;

@@ -40,7 +40,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let gate = Gate::default();
     let log = logging::install(&config.log, &gate);
     let log = log.map_err(|error| fail(format!("Error starting agent: {error}")))?;
-    config.listen_on(&sockets);
+    config.listen_on(sockets);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
