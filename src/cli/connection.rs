@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 
-use super::flags;
+use super::environment::{ADDRESS_FILE, switch, value, variable};
 use crate::client::http::{HttpAddress, HttpClient, encode};
 use crate::tls::{TlsClient, TlsSettings};
 
@@ -88,7 +88,7 @@ impl Connection {
             (None, Some(address)) => rpc_address(address)?,
             (None, None) => match variable("HTTP_ADDR") {
                 Some((name, address)) => address.parse().context(name)?,
-                None => ADDRESS.parse().context("the default address")?,
+                None => default_address()?,
             },
         };
         Ok(if switch("HTTP_SSL")? == Some(true) {
@@ -176,6 +176,16 @@ pub(super) fn with_query(path: &str, parameters: &[String]) -> String {
     }
 }
 
+/// Gives the address that the agent of this container has left, or else the usual one.
+fn default_address() -> Result<HttpAddress> {
+    let left = value(ADDRESS_FILE).and_then(|path| std::fs::read_to_string(path).ok());
+    left.as_deref()
+        .unwrap_or(ADDRESS)
+        .trim()
+        .parse()
+        .with_context(|| format!("the file of HERALD_{ADDRESS_FILE}"))
+}
+
 /// The HTTP interface of the host whose RPC interface old guides name; says so.
 fn rpc_address(text: &str) -> Result<HttpAddress> {
     let Ok(HttpAddress::Plain(mut target) | HttpAddress::Secure(mut target)) = text.parse() else {
@@ -188,29 +198,4 @@ fn rpc_address(text: &str) -> Result<HttpAddress> {
          HTTP. -http-addr={address} says the same without this notice."
     );
     Ok(address)
-}
-
-/// herald's own variable, else the one that existing scripts set, with its name; an empty one is
-/// not set.
-fn variable(name: &str) -> Option<(String, String)> {
-    ["HERALD_", "CONSUL_"]
-        .iter()
-        .map(|prefix| format!("{prefix}{name}"))
-        .filter_map(|name| std::env::var(&name).ok().map(|value| (name, value)))
-        .find(|(_, value)| !value.is_empty())
-}
-
-fn value(name: &str) -> Option<String> {
-    variable(name).map(|(_, value)| value)
-}
-
-/// A variable that is true or false.
-fn switch(name: &str) -> Result<Option<bool>> {
-    let Some((name, value)) = variable(name) else {
-        return Ok(None);
-    };
-    match flags::truth(&value) {
-        Some(truth) => Ok(Some(truth)),
-        None => bail!("{name}: {value:?} is neither true nor false"),
-    }
 }

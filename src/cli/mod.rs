@@ -12,7 +12,9 @@ mod agent;
 mod catalog;
 mod completion;
 mod connection;
+mod container;
 mod demo;
+mod environment;
 mod event;
 mod explain;
 mod flags;
@@ -94,10 +96,11 @@ macro_rules! commands {
 }
 use commands;
 
-const COMMANDS: [Command; 23] = commands! {
+const COMMANDS: [Command; 24] = commands! {
     "agent" => agent::run(agent::Options): "Runs an agent: HTTP, DNS, checks",
     "catalog" => catalog::run[catalog::COMMANDS]: "Shows datacenters, nodes and services",
     "completion" => completion::run(completion::Options): "Prints completions for a shell",
+    "container" => container::run(container::Options): "Runs a command as the first process of a container",
     "demo" => demo::run(demo::Options): "Starts an agent, registers services and asks its DNS",
     "event" => event::run(event::Options): "Sends an event to the agents of a datacenter",
     "explain" => explain::run(explain::Options): "Says why a DNS question gets its answer",

@@ -31,6 +31,8 @@ pub struct Flags {
     pub files: Vec<PathBuf>,
     /// Language of all files, whatever their names (`-config-format`).
     pub format: Option<Format>,
+    /// Name and text of an environment variable that counts as one more JSON file, after the others.
+    pub variable: Option<(String, String)>,
     /// Pieces of configuration in HCL (`-hcl`); they win over all else.
     pub fragments: Vec<String>,
     /// Flags that stand for a key of the files.
@@ -113,8 +115,15 @@ pub(super) fn merge(flags: &Flags) -> Result<(Node, Vec<Problem>), ConfigError> 
         whole = whole.merge(Node::parse("flag -dev", DEVELOPMENT)?);
     }
     let (mut problems, mut warnings) = (Vec::new(), Vec::new());
-    for (path, format) in find_files(&flags.files, flags.format)? {
-        let node = read(&path, format)?;
+    let files = find_files(&flags.files, flags.format)?
+        .into_iter()
+        .map(|(path, format)| read(&path, format));
+    let variable = flags
+        .variable
+        .iter()
+        .map(|(name, text)| Ok(Node::parse(name, text)?));
+    for node in files.chain(variable) {
+        let node = node?;
         // A mistake is an error also where a later file or flag hides it.
         if let Err(mistakes) = assemble::read(&node) {
             problems.extend(mistakes);

@@ -258,6 +258,11 @@ impl Running {
     ) -> Self {
         let mut command = command(program, &["agent"]);
         command.envs(variables.iter().copied());
+        Self::start_by(command, arguments).await
+    }
+
+    /// Starts an agent with `command`, which ends in the word `agent`.
+    pub(crate) async fn start_by(mut command: tokio::process::Command, arguments: &[&str]) -> Self {
         // What a test gives comes last and wins.
         command
             .args(["-dns-port=0", "-http-port=0", "-node=n1"])

@@ -3,6 +3,7 @@
 pub(crate) mod agent;
 mod cluster;
 mod connection;
+mod container;
 mod generated;
 mod maint;
 mod monitor;

@@ -13,12 +13,13 @@ use tokio::time::Instant;
 pub(super) use options::Options;
 use options::setting;
 
-use super::{Exit, explain, flags, print};
+use super::{Exit, environment, explain, flags, print};
 use crate::activation::Sockets;
 use crate::agent::logging::{self, Gate};
 use crate::agent::{Agent, End, GREETING, banner};
 use crate::clock;
 use crate::config::{Config, Flags, Leave, Setting, SettingValue};
+use crate::log::optional;
 
 /// A further signal within this time belongs to the first: `timeout` and terminals signal a program
 /// and then its whole group.
@@ -78,6 +79,7 @@ fn read_flags(arguments: &[String]) -> Result<Flags, Exit> {
         development: options.dev,
         files: files.into_iter().map(|(_, path)| path).collect(),
         format: options.config_format,
+        variable: environment::variable("LOCAL_CONFIG"),
         fragments: options.hcl.clone(),
         settings: interface_settings(|name| std::env::var(name).ok())?
             .into_iter()
@@ -141,6 +143,7 @@ async fn serve(config: &Config, log: logging::Access, gate: &Gate) -> Result<u8>
     let mut signals = Signals::listen().context("cannot listen for signals")?;
     let leave = config.leave;
     let agent = Agent::start_logged(config, log).await?;
+    publish_address(&agent);
     print(&banner(config, &agent));
     for warning in &config.warnings {
         print(&format!("==> {warning}\n"));
@@ -171,6 +174,19 @@ async fn serve(config: &Config, log: logging::Access, gate: &Gate) -> Result<u8>
     }
     tracing::info!(target: "herald::agent", "Exit code: code={code}");
     Ok(code)
+}
+
+/// Writes the HTTP address into the file that the environment names, if it names one.
+fn publish_address(agent: &Agent) {
+    if let Some(path) = environment::value(environment::ADDRESS_FILE)
+        && let Some(address) = agent.http_addresses().first()
+    {
+        // Linux takes a connection to a wildcard address as one to loopback.
+        optional(
+            "a file with the HTTP address",
+            std::fs::write(path, address.to_string()),
+        );
+    }
 }
 
 /// How an agent is to end.

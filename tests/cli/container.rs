@@ -1,0 +1,67 @@
+//! The entry point of the image, without an engine. `tests/shipping/containers` runs it in Docker.
+
+use super::agent::Running;
+use super::{command, herald, herald_with, program, signal};
+use crate::support::directory::Directory;
+
+#[tokio::test]
+async fn an_agent_gets_directories_local_config_and_signals() {
+    let (data, config) = (Directory::new(), Directory::new());
+    config.write("z.hcl", r#"datacenter = "file""#);
+    let address_file = config.0.join("address");
+    let mut entry = command(program(), &["container", "--", "agent"]);
+    entry
+        .env("CONSUL_DATA_DIR", &data.0)
+        .env("CONSUL_CONFIG_DIR", &config.0)
+        .env(
+            "CONSUL_LOCAL_CONFIG",
+            r#"{"datacenter": "local", "node_name": "hidden"}"#,
+        )
+        .env("HERALD_HTTP_ADDR_FILE", &address_file);
+    let mut agent = Running::start_by(entry, &["-server", "-bootstrap", "-bind=127.0.0.1"]).await;
+
+    let variables = [("HERALD_HTTP_ADDR_FILE", address_file.to_str().unwrap())];
+    let members = herald_with(&variables, &["container", "members"]).await;
+    signal(agent.child.id().unwrap(), "HUP").await;
+    agent.line_with(&["signal=hangup"]).await;
+    assert_eq!(agent.end("TERM").await.0, 0);
+
+    // The variable wins over files, and flags win over it.
+    assert!(
+        members.out.contains("\nn1 ") && members.out.contains(" local "),
+        "{members:?}"
+    );
+    assert!(data.0.join("node-id").exists());
+}
+
+#[tokio::test]
+async fn a_mistake_in_the_local_config_names_the_variable() {
+    for text in ["{", r#"{"datacentre": "a"}"#] {
+        let refused = herald_with(&[("CONSUL_LOCAL_CONFIG", text)], &["agent", "-dev"]).await;
+        assert!(
+            refused.code == 1 && refused.err.contains("CONSUL_LOCAL_CONFIG"),
+            "{refused:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn other_commands_and_programs_pass_through_with_their_exit_code() {
+    for word in ["version", "--help", "catalog", "connect"] {
+        let direct = herald(&[word]).await;
+        herald(&["container", "--", word])
+            .await
+            .is(direct.code, &direct.out, &direct.err);
+    }
+    herald(&["container", "sh", "-c", "echo a; exit 3"])
+        .await
+        .is(3, "a\n", "");
+    herald(&["container", "sh", "-c", "kill -9 $$"])
+        .await
+        .is(137, "", "");
+    let misspelt = herald(&["container", "membrs"]).await;
+    assert!(
+        misspelt.code == 127 && misspelt.err.contains("herald members?"),
+        "{misspelt:?}"
+    );
+}
