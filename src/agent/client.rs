@@ -48,8 +48,6 @@ pub(super) fn open_api(
             views.servers_changed();
         }
     });
-    let node = config.identity.node.clone();
-    api.report_location(node, membership.lan.clone(), tasks);
     (api, reader, views)
 }
 

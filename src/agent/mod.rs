@@ -35,7 +35,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::{Api, Methods};
+use crate::api::{Api, Methods, methods};
 use crate::config::{Config, NodeIdFileError};
 use crate::control::{Control, LeaveFuture, ReloadFuture};
 use crate::gossip::membership::Membership;
@@ -289,6 +289,7 @@ async fn start_parts(
         layers.back.clone(),
     );
     let (lan, middle) = (&membership.lan, &layers.middle);
+    methods::start(&api, &config.identity.node, lan, &metrics, middle);
     let local = (registrations, api.clone());
     let local = start_local(config, lan, local, &metrics, middle).await?;
     if let Some(raft) = &raft {

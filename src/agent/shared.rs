@@ -97,9 +97,6 @@ pub(super) async fn open(
     capacity.set_octets_max(config.catalog_octets_max);
     capacity.show(metrics);
     server.leader.get_or_init(|| api.clone());
-    api.write_locations(Api::LOCATIONS_PERIOD, metrics, &layers.middle);
-    let node = config.identity.node.clone();
-    api.report_location(node, membership.lan.clone(), &layers.middle);
     let (reconciled, lan) = (config.leader.clone(), membership.lan.clone());
     leader::start(reconciled, lan, reader.clone(), &raft, &layers.middle);
     servers::start(config, &membership.lan, &raft, &layers.middle).await;

@@ -14,9 +14,14 @@ pub(crate) mod register;
 mod select;
 pub(crate) mod status;
 
+use super::Api;
 use super::rpc::{Method, Methods, lookup, read, write};
 use super::wire::HEARTBEAT;
+use crate::gossip::pool::Pool;
+use crate::metrics::Metrics;
 use crate::rpc::{BoxFuture, Call, CallResult, Service};
+use crate::task::Tasks;
+use crate::types::NodeName;
 
 /// All methods. A new one is a line here.
 const METHODS: &[Method] = &[
@@ -56,6 +61,11 @@ const METHODS: &[Method] = &[
         Box::pin(internal::keyring_operation(methods, call))
     }),
 ];
+
+/// Starts the background work of the groups on the agent of `node`. A group that has some is a line here.
+pub fn start(api: &Api, node: &NodeName, lan: &Pool, metrics: &Metrics, tasks: &Tasks) {
+    coordinate::start(api, node, lan, metrics, tasks);
+}
 
 impl Service for Methods {
     fn call<'a>(&'a self, call: Call<'a>) -> BoxFuture<'a, CallResult> {

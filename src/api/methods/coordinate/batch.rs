@@ -29,11 +29,24 @@ const SETTLED: Duration = Duration::from_micros(500);
 const SKIPS_MAX: u32 = 3;
 /// Coordinates that all agents of a datacenter together send in a second.
 const REPORTS_PER_SECOND: u64 = 64;
+/// Least time between two writes of coordinates; what comes in between waits.
+const WRITE_PERIOD: Duration = Duration::from_secs(5);
+
+/// Has the agent report the coordinate that its LAN pool finds, and a server write all reports.
+pub(in crate::api) fn start(
+    api: &Api,
+    node: &NodeName,
+    lan: &Pool,
+    metrics: &Metrics,
+    tasks: &Tasks,
+) {
+    api.write_locations(WRITE_PERIOD, metrics, tasks);
+    let (api, node, lan) = (api.clone(), node.clone(), lan.clone());
+    let look = move || (lan.members().len(), lan.coordinate());
+    tasks.spawn(async move { api.report(node, look).await });
+}
 
 impl Api {
-    /// Least time between two writes of coordinates; what comes in between waits.
-    pub const LOCATIONS_PERIOD: Duration = Duration::from_secs(5);
-
     /// Starts to write the coordinates that agents report: the first one at once, then
     /// all that have gathered once in every `period`.
     pub fn write_locations(&self, period: Duration, metrics: &Metrics, tasks: &Tasks) {
@@ -67,13 +80,6 @@ impl Api {
                 tokio::time::sleep_until(next).await;
             }
         });
-    }
-
-    /// Says every so often where this agent's node is, as its LAN pool has found out.
-    pub fn report_location(&self, node: NodeName, lan: Pool, tasks: &Tasks) {
-        let api = self.clone();
-        let look = move || (lan.members().len(), lan.coordinate());
-        tasks.spawn(async move { api.report(node, look).await });
     }
 
     /// Reports what each `look` gives: the number of members and the coordinate.

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use serde::{Serialize, Serializer};
 
 use self::batch::pending;
+pub(super) use self::batch::start;
 use crate::api::method::{Lookup, Read, Row, Write};
 use crate::api::server::Server;
 use crate::api::wire::{
