@@ -7,9 +7,12 @@ use crate::local::state::LocalState;
 use crate::store::catalog::{Deregistration, Operation, Registration};
 use crate::types::{Check, Node, Service, ServiceId};
 
-/// The operations that bring the pending entries in line with `state`. Removals come first; a
-/// service and its checks form one registration, since it must never be answered without them. Checks
-/// of services that are in place go before new services, which may have taken over their ids.
+/// The operations that bring the pending entries in line with `state`. A service and its checks
+/// form one registration, since it must never be answered without them. Checks of services that are in
+/// place go before new services, which may have taken over their ids.
+///
+/// Checks are removed last. A client agent sends the operations one by one, and an instance that a critical
+/// check kept out would else be answered in between, as it was before its change or removal.
 pub(super) fn operations(
     node: &Node,
     state: &LocalState,
@@ -20,13 +23,14 @@ pub(super) fn operations(
         operations.push(register(node, false, None, Vec::new()));
     }
     let mut checks: BTreeMap<Option<&ServiceId>, Vec<Check>> = BTreeMap::new();
+    let mut removals = Vec::new();
     for id in &pending.checks {
         match state.check(id) {
             Some(local) => {
                 let owner = local.check.service_id.as_ref();
                 checks.entry(owner).or_default().push(local.check.clone());
             }
-            None => operations.push(Operation::Deregister(Deregistration::Check(
+            None => removals.push(Operation::Deregister(Deregistration::Check(
                 node.name.clone(),
                 id.clone(),
             ))),
@@ -48,6 +52,7 @@ pub(super) fn operations(
             .map(|checks| register(node, true, None, checks)),
     );
     operations.append(&mut services);
+    operations.append(&mut removals);
     operations
 }
 

@@ -568,3 +568,30 @@ fn a_service_and_its_checks_form_one_registration() {
     assert!(registration.service.is_some());
     assert_eq!(registration.checks.len(), 2);
 }
+
+#[test]
+fn checks_are_removed_after_their_service_has_changed_or_gone() {
+    let mut core = crate::local::core::Core::new(Limits::default(), true, "n1".parse().unwrap(), 7);
+    let definition = |id, checks| ServiceDefinition {
+        service: service("web", id),
+        checks,
+    };
+    for id in ["changed", "gone"] {
+        core.register_service(clock::now(), definition(id, vec![ttl("", 10)]), false)
+            .unwrap();
+    }
+    core.pending().take();
+
+    core.register_service(clock::now(), definition("changed", Vec::new()), true)
+        .unwrap();
+    core.deregister_service(&"gone".parse().unwrap()).unwrap();
+
+    let pending = core.pending().take();
+    let operations = plan::operations(&node("n1"), core.state(), &pending);
+    let removes_check = |operation: &Operation| {
+        use crate::store::catalog::Deregistration::Check;
+        matches!(operation, Operation::Deregister(Check(..)))
+    };
+    let order: Vec<_> = operations.iter().map(removes_check).collect();
+    assert_eq!(order, [false, false, true, true]);
+}
