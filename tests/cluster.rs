@@ -19,6 +19,7 @@ mod clients;
 mod clock;
 mod disk;
 mod doubt;
+mod drain;
 mod failing;
 mod history;
 mod load;

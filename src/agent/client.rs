@@ -51,6 +51,35 @@ pub(super) fn open_api(
     (api, reader, views)
 }
 
+/// Gives a server the other living servers of its datacenter, now and later.
+pub(super) fn other_servers(
+    config: &Config,
+    lan: &Pool,
+    metrics: &Metrics,
+    tasks: &Tasks,
+) -> Servers {
+    let (servers, own) = (
+        Servers::new(&config.calls, metrics, tasks),
+        config.api.address,
+    );
+    let followed = servers.clone();
+    follow(
+        lan,
+        config.identity.datacenter.clone(),
+        tasks,
+        move |found| {
+            let others: Vec<_> = found
+                .alive
+                .iter()
+                .copied()
+                .filter(|it| *it != own)
+                .collect();
+            followed.set(&others, &found.failed);
+        },
+    );
+    servers
+}
+
 /// Has the services of this node told to servers that come: they may know nothing of it.
 pub(super) fn tell_servers(config: &Config, lan: &Pool, local: &Local, tasks: &Tasks) {
     let local = local.clone();

@@ -92,7 +92,10 @@ pub(super) async fn open(
     let peers = servers::peers(&membership.lan);
     let (writer, reader) = (server.writer, server.reader);
     let raft = raft::start(server.storage, writer, peers, metrics, &layers.back).await?;
-    let api = Api::new(bounds, reader.clone(), raft.clone()).in_pools(Some(membership.clone()));
+    let others = client::other_servers(config, &membership.lan, metrics, &layers.middle);
+    let api = Api::new(bounds, reader.clone(), raft.clone())
+        .in_pools(Some(membership.clone()))
+        .beside(others);
     let capacity = api.capacity();
     capacity.set_octets_max(config.catalog_octets_max);
     capacity.show(metrics);

@@ -28,6 +28,8 @@ use crate::types::{Consistency, Datacenter, RequestContext};
 pub struct Api {
     config: Arc<Config>,
     role: Role,
+    /// On a server: the other servers.
+    others: Option<Remote>,
     authorizer: Arc<dyn Authorizer>,
     capacity: Arc<Capacity>,
 }
@@ -57,6 +59,7 @@ impl Api {
             authorizer: Arc::new(AllowAll),
             capacity: Arc::clone(&server.capacity),
             role: Role::Server(server),
+            others: None,
         }
     }
 
@@ -65,6 +68,7 @@ impl Api {
         let config = Arc::new(config);
         Self {
             role: Role::Client(Remote::new(servers, Arc::clone(&config))),
+            others: None,
             authorizer: Arc::new(AllowAll),
             capacity: Arc::default(),
             config,
@@ -78,6 +82,13 @@ impl Api {
             server.membership = membership;
         }
         self
+    }
+
+    /// Gives a server the other servers, which it asks to confirm a drain.
+    #[must_use]
+    pub fn beside(self, servers: Servers) -> Self {
+        let others = Some(Remote::new(servers, Arc::clone(&self.config)));
+        Self { others, ..self }
     }
 
     /// Has `authorizer` decide about every call. Default: [`AllowAll`].
@@ -205,6 +216,11 @@ impl Api {
             Role::Server(server) => Ok(server),
             Role::Client(_) => Err(MethodError::NoServers),
         }
+    }
+
+    /// Gives the servers of the datacenter, without this agent.
+    pub(super) fn other_servers(&self) -> Option<&Remote> {
+        self.remote().or(self.others.as_ref())
     }
 
     fn remote(&self) -> Option<&Remote> {

@@ -12,7 +12,7 @@ use crate::metrics::Metrics;
 use crate::store;
 use crate::store::Reader;
 use crate::store::catalog::{Catalog, Operation, Registration};
-use crate::types::{Check, NODE_MAINTENANCE, SERVICE_MAINTENANCE};
+use crate::types::{Check, NODE_MAINTENANCE, maintained_service};
 
 /// The catalog has no room for a new entry. Nothing changed; the same write succeeds once others
 /// have gone, or the limit is higher. Begins with the text by which client agents know a refusal.
@@ -168,7 +168,7 @@ fn is_maintenance(check: &Check) -> bool {
     let id = check.id.as_str();
     match &check.service_id {
         None => id == NODE_MAINTENANCE,
-        Some(service) => id.strip_prefix(SERVICE_MAINTENANCE) == Some(service.as_str()),
+        Some(service) => maintained_service(id) == Some(service.as_str()),
     }
 }
 

@@ -4,6 +4,7 @@
 //! - `call` is the one way in: datacenter, rights, freshness, wait, read, redact.
 //! - `server` carries a call out on a server; `forward` sends it there from a client agent.
 //! - `wire` defines requests and rows for msgpack and JSON; `rpc` serves the agent RPC.
+//! - `confirm` asks every server whether it has applied a change.
 //! - `views` keeps on a client agent what its DNS is asked for.
 //!
 //! **Invariant**: no method gives rows or changes the state before the [`Authorizer`] was asked.
@@ -13,6 +14,7 @@ mod authorize;
 mod call;
 mod capacity;
 mod config;
+mod confirm;
 mod datacenters;
 mod entries;
 mod error;

@@ -10,10 +10,7 @@ use super::connection::Connection;
 use super::text::escape;
 use super::{Exit, block_on, flags, print};
 use crate::client::http::{HttpClient, encode};
-use crate::types::NODE_MAINTENANCE;
-
-/// Start of the id of the check that stands for maintenance of one service.
-const SERVICE_CHECK: &str = "_service_maintenance:";
+use crate::types::{NODE_MAINTENANCE, maintained_service};
 
 /// Puts an agent's node, or one of its services, into maintenance, where DNS and health queries
 /// leave it out, or ends that. Without -enable and -disable, shows what is in maintenance.
@@ -102,7 +99,7 @@ fn show(client: &HttpClient) -> Result<()> {
     for check in checks.values() {
         let subject = match check.id.as_str() {
             NODE_MAINTENANCE => format!("Node:\n  Name:   {}", escape(&check.node)),
-            id if id.starts_with(SERVICE_CHECK) => {
+            id if maintained_service(id).is_some() => {
                 format!("Service:\n  ID:     {}", escape(&check.service_id))
             }
             _ => continue,

@@ -7,6 +7,7 @@
 pub(crate) mod address;
 pub mod dig;
 pub mod dns;
+pub mod drain;
 pub(crate) mod exchange;
 pub mod explanation;
 pub mod http;

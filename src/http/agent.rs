@@ -17,8 +17,7 @@ use crate::clock;
 use crate::filter::{CheckRow, Filter, FilterError, RowKind, ServiceRow};
 use crate::gossip::tags;
 use crate::local::{
-    ChangeError, KeepError, MaintenanceError, Mechanism, RegisterError, UnknownCheck,
-    UnknownService,
+    ChangeError, KeepError, Mechanism, RegisterError, UnknownCheck, UnknownService,
 };
 use crate::metrics::GaugeGuard;
 use crate::types::{Coordinate, RequestContext};
@@ -29,12 +28,13 @@ use super::agent_shape::{AgentCheck, AgentMember};
 use super::error::ApiError;
 use super::extract::{Octets, Tail};
 use super::json::{self, Json};
-use super::query::{Query, cut, parse_bool};
+use super::query::{Query, parse_bool};
 use super::refusals::Caller;
 use super::routes::Routes;
 
 use super::{
-    Shared, agent_about, agent_health, agent_members, agent_metrics, agent_monitor, agent_reports,
+    Shared, agent_about, agent_health, agent_maintenance, agent_members, agent_metrics,
+    agent_monitor, agent_reports,
 };
 
 const CONTENT_HASH: HeaderName = HeaderName::from_static("x-consul-contenthash");
@@ -48,13 +48,11 @@ pub(crate) fn routes(routes: Routes) -> Routes {
         .read_below("/v1/agent/service/", service)
         .write("/v1/agent/service/register", register_service)
         .write_below("/v1/agent/service/deregister/", deregister_service)
-        .write_below("/v1/agent/service/maintenance/", service_maintenance)
-        .write("/v1/agent/maintenance", node_maintenance)
         .write("/v1/agent/reload", reload)
         .write("/v1/agent/check/register", register_check)
         .write_below("/v1/agent/check/deregister/", deregister_check);
     let routes = agent_about::routes(agent_health::routes(agent_reports::routes(routes)));
-    let routes = agent_members::routes(routes);
+    let routes = agent_members::routes(agent_maintenance::routes(routes));
     agent_monitor::routes(agent_metrics::routes(routes))
 }
 
@@ -276,38 +274,6 @@ async fn deregister_service(
     Ok(StatusCode::OK)
 }
 
-/// `PUT /v1/agent/service/maintenance/:id?enable=&reason=`.
-async fn service_maintenance(
-    State(app): State<Shared>,
-    query: Query,
-    Tail(id): Tail,
-) -> Result<StatusCode, ApiError> {
-    if id.is_empty() {
-        return Err(ApiError::bad_request("Missing service ID"));
-    }
-    let reason = maintenance_reason(&query)?;
-    let unknown = || ApiError::not_found(format!("No service registered with ID {id:?}"));
-    let parsed = id.parse().map_err(|_| unknown())?;
-    match app.local.service_maintenance(&parsed, reason).await {
-        Ok(()) => Ok(StatusCode::OK),
-        Err(ChangeError::Refused(MaintenanceError::Unknown(_))) => Err(unknown()),
-        Err(ChangeError::Refused(MaintenanceError::Id(error))) => {
-            Err(ApiError::bad_request(error.to_string()))
-        }
-        Err(ChangeError::Keep(error)) => Err(error.into()),
-    }
-}
-
-/// `PUT /v1/agent/maintenance?enable=&reason=`.
-async fn node_maintenance(State(app): State<Shared>, query: Query) -> Result<StatusCode, ApiError> {
-    let reason = maintenance_reason(&query)?;
-    match app.local.node_maintenance(reason).await {
-        Ok(()) => {}
-        Err(ChangeError::Keep(error)) => return Err(error.into()),
-    }
-    Ok(StatusCode::OK)
-}
-
 /// `PUT /v1/agent/reload`.
 ///
 /// # Errors
@@ -316,21 +282,6 @@ async fn reload(State(app): State<Shared>) -> Result<StatusCode, ApiError> {
     match app.control.reload().await {
         Ok(()) => Ok(StatusCode::OK),
         Err(error) => Err(ApiError::internal(error.to_string())),
-    }
-}
-
-/// The reason, which may be empty, to go into maintenance; `None` to come out.
-fn maintenance_reason(query: &Query) -> Result<Option<&str>, ApiError> {
-    let Some(enable) = query.get("enable") else {
-        return Err(ApiError::bad_request("Missing value for enable"));
-    };
-    match parse_bool(enable) {
-        Some(true) => Ok(Some(query.get("reason").unwrap_or_default())),
-        Some(false) => Ok(None),
-        None => Err(ApiError::bad_request(format!(
-            "Invalid value for enable: {}",
-            cut(enable)
-        ))),
     }
 }
 

@@ -31,6 +31,7 @@ mod agent;
 mod agent_about;
 mod agent_body;
 mod agent_health;
+mod agent_maintenance;
 mod agent_members;
 mod agent_metrics;
 mod agent_monitor;

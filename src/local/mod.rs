@@ -47,6 +47,7 @@ use crate::types::{CheckId, Meta, Node, NodeName, ServiceId};
 
 pub use self::config::{Config, Limits, SyncConfig};
 use self::core::Core;
+pub use self::core::ServiceMaintenance;
 pub use self::definition::{CheckDefinition, ServiceDefinition};
 pub use self::draft::DraftError;
 #[cfg(test)]
@@ -197,7 +198,7 @@ impl Local {
     }
 
     /// Adds or replaces a service. Checks that it has and that are not in `definition` stay, unless
-    /// `replace_checks`; those that are in both keep their status and output.
+    /// `replace_checks`; those that are in both keep their status and output. A drain ends.
     ///
     /// Returns once it is on the disk, where there is one, and the catalog has it (DNS then answers
     /// it), or after the time that changes wait for the catalog at most; it is then still brought
@@ -313,13 +314,14 @@ impl Local {
     pub async fn service_maintenance(
         &self,
         id: &ServiceId,
+        kind: ServiceMaintenance,
         reason: Option<&str>,
     ) -> Result<(), ChangeError<MaintenanceError>> {
         let (id, reason) = (id.clone(), reason.map(str::to_owned));
         let planned = (id.clone(), reason.clone());
         self.keep(
-            move |core| core.plan_service_maintenance(&planned.0, planned.1.as_deref()),
-            move |core, now| core.service_maintenance(now, &id, reason.as_deref()),
+            move |core| core.plan_service_maintenance(&planned.0, kind, planned.1.as_deref()),
+            move |core, now| core.service_maintenance(now, &id, kind, reason.as_deref()),
         )
         .await
     }

@@ -14,6 +14,14 @@ pub const NODE_MAINTENANCE: &str = "_node_maintenance";
 /// What the id of the check begins with that stands while a service is in maintenance; the id of
 /// the service follows.
 pub const SERVICE_MAINTENANCE: &str = "_service_maintenance:";
+/// Start of the id of the check that stands while a service is drained; the id of the service follows.
+pub const SERVICE_DRAIN: &str = "_service_drain:";
+
+/// Gives the id of the service that the check `id` holds in maintenance. A drain counts as maintenance.
+pub fn maintained_service(id: &str) -> Option<&str> {
+    id.strip_prefix(SERVICE_MAINTENANCE)
+        .or_else(|| id.strip_prefix(SERVICE_DRAIN))
+}
 
 /// Health as a check reports it, best first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Display, IntoStaticStr)]
@@ -149,6 +157,6 @@ impl Check {
     /// Whether this check exists because its node or service is in maintenance.
     pub fn is_maintenance(&self) -> bool {
         let id = self.id.as_str();
-        id == NODE_MAINTENANCE || id.starts_with(SERVICE_MAINTENANCE)
+        id == NODE_MAINTENANCE || maintained_service(id).is_some()
     }
 }

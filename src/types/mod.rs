@@ -25,8 +25,8 @@ mod short;
 
 pub use address::{Address, AddressError};
 pub use check::{
-    Check, CheckDefinition, CheckType, NODE_MAINTENANCE, SERF_HEALTH, SERVICE_MAINTENANCE, Status,
-    StatusError,
+    Check, CheckDefinition, CheckType, NODE_MAINTENANCE, SERF_HEALTH, SERVICE_DRAIN,
+    SERVICE_MAINTENANCE, Status, StatusError, maintained_service,
 };
 pub use context::{Consistency, RequestContext};
 pub use coordinate::{Coordinate, CoordinateError};

@@ -4,6 +4,7 @@ pub(crate) mod agent;
 mod cluster;
 mod connection;
 mod container;
+mod drain;
 mod generated;
 mod maint;
 mod monitor;

@@ -59,11 +59,12 @@ Subcommands:
     let services = "\
 Usage: herald services <subcommand> [options]
 
-  Registers and deregisters services at an agent.
+  Registers, drains and deregisters services at an agent.
 
 Subcommands:
 
     deregister     Removes services from an agent
+    drain          Takes an instance out of the answers before it stops
     register       Adds services to an agent
 ";
     herald(&["services"]).await.is(1, "", services);

@@ -37,7 +37,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Reads that keep views current, at a time.
 const FOLLOWS_MAX: usize = 1_024;
 
-/// The servers of a client agent. Clones lead to the same servers.
+/// The servers that an agent calls. Clones lead to the same servers.
 #[derive(Clone, Debug)]
 pub struct Servers {
     rotation: Arc<Rotation>,
@@ -122,6 +122,11 @@ impl Remote {
         self.servers.len()
     }
 
+    /// Lists the living servers by address.
+    pub(super) fn addresses(&self) -> Vec<SocketAddr> {
+        self.servers.rotation.all()
+    }
+
     /// Whether the servers may be Consul's.
     pub(super) fn asks_consul(&self) -> bool {
         self.servers.has_consul.load(Ordering::Relaxed)
@@ -140,6 +145,33 @@ impl Remote {
             (&self.servers.calls, Duration::ZERO)
         };
         self.ask(caller, context, wait, method, request).await
+    }
+
+    /// Sends a read to one server, and to no other after a failure.
+    pub(super) async fn read_at(
+        &self,
+        server: SocketAddr,
+        context: &RequestContext,
+        method: &str,
+        request: &[u8],
+    ) -> Result<Vec<u8>, MethodError> {
+        // A short wait: the caller may give up, and the server then still holds the call.
+        let header = Header::new(
+            context,
+            self.config.datacenter_of(context),
+            Duration::from_secs(1),
+        );
+        let (request, deadline) = (
+            with_header(request, &header)?,
+            clock::now() + timeout(context),
+        );
+        let answer = self
+            .servers
+            .calls
+            .pool()
+            .call(server, method, &request, deadline)
+            .await;
+        Ok(answer.map_err(CallerError::Call)?)
     }
 
     /// Forwards a write.

@@ -38,6 +38,7 @@ use crate::task::Tasks;
 use crate::types::{NodeName, ServiceName};
 
 use self::keeper::{Ask, Keeper};
+pub(super) use self::shared::READ_GAP;
 pub(super) use self::source::{CONTACT_MAX, Content, Picture, PictureFuture, ReadOptions, Source};
 
 /// The subject of a view.

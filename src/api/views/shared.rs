@@ -12,6 +12,8 @@ use super::{MethodError, Picture, Source, ViewKey};
 /// How often in a row a view may be told something older than what it holds before that is believed.
 /// Servers that lag behind say so now and then; those that count anew go on doing so.
 pub(super) const REGRESSIONS_MAX: u8 = 3;
+/// Least time between two reads of one view: what changes all the time is not read all the time.
+pub(in crate::api) const READ_GAP: Duration = Duration::from_millis(50);
 
 /// Times of the reads that keep views current.
 #[derive(Clone, Debug, SmartDefault)]
@@ -31,8 +33,8 @@ pub(super) struct Pace {
     /// How long the heartbeat of an agent without other views waits.
     #[default(Duration::from_secs(600))]
     pub(super) idle_wait: Duration,
-    /// Least time between two reads of one view: what changes all the time is not read all the time.
-    #[default(Duration::from_millis(50))]
+    /// See [`READ_GAP`].
+    #[default(READ_GAP)]
     pub(super) gap: Duration,
     /// Least time before the next read after a server has answered with an older index.
     #[default(Duration::from_secs(3))]

@@ -1,6 +1,8 @@
 //! `herald services`: registers and deregisters services at an agent, from flags or files. Files
 //! are those that agents read, and are checked by the same rules before an agent is asked.
 
+mod drain;
+
 use std::path::Path;
 
 use anyhow::{Context, Result};
@@ -13,13 +15,14 @@ use super::{Command, Definition, Exit, block_on, commands, dispatch_below, flags
 use crate::client::http::{RequestError, encode};
 use crate::config::{self, ServiceFile};
 
-pub(super) const COMMANDS: [Command; 2] = commands! {
+pub(super) const COMMANDS: [Command; 3] = commands! {
     "deregister" => deregister(DeregisterOptions): "Removes services from an agent",
+    "drain" => drain::run(drain::Options): "Takes an instance out of the answers before it stops",
     "register" => register(RegisterOptions): "Adds services to an agent",
 };
 
 pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let about = "Registers and deregisters services at an agent.";
+    let about = "Registers, drains and deregisters services at an agent.";
     dispatch_below("services", about, &COMMANDS, arguments)
 }
 

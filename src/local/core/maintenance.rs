@@ -9,7 +9,39 @@ use crate::health::Mechanism;
 use crate::local::definition::CheckDefinition;
 use crate::local::error::{MaintenanceError, UnknownService};
 use crate::local::kept::Record;
-use crate::types::{CheckId, NODE_MAINTENANCE, SERVICE_MAINTENANCE, Service, ServiceId, Status};
+use crate::types::{
+    CheckId, NODE_MAINTENANCE, NameError, SERVICE_DRAIN, SERVICE_MAINTENANCE, Service, ServiceId,
+    Status,
+};
+
+/// The two ways to keep a service out of the answers. Each has its own check, so neither ends the other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ServiceMaintenance {
+    /// Lasts until an operator ends it.
+    Manual,
+    /// Also ends when the service is registered again over HTTP.
+    Drain,
+}
+
+impl ServiceMaintenance {
+    /// Gives the id of the check that stands for it.
+    ///
+    /// # Errors
+    /// The id of the service leaves no room for the prefix.
+    pub fn check_id(self, service: &ServiceId) -> Result<CheckId, NameError> {
+        match self {
+            Self::Manual => format!("{SERVICE_MAINTENANCE}{service}").parse(),
+            Self::Drain => format!("{SERVICE_DRAIN}{service}").parse(),
+        }
+    }
+
+    fn check_name(self) -> &'static str {
+        match self {
+            Self::Manual => "Service Maintenance Mode",
+            Self::Drain => "Service Drain",
+        }
+    }
+}
 
 /// The check of a maintenance: its id, and what it is if it is to begin.
 type MaintenanceCheck = (CheckId, Option<CheckDefinition>);
@@ -24,10 +56,11 @@ impl Core {
     pub(in crate::local) fn plan_service_maintenance(
         &self,
         id: &ServiceId,
+        kind: ServiceMaintenance,
         reason: Option<&str>,
     ) -> Result<Vec<Record>, MaintenanceError> {
         let service = self.service_of(id)?;
-        Ok(self.plan_maintenance(of_service(service, reason)?))
+        Ok(self.plan_maintenance(of_service(service, kind, reason)?))
     }
 
     /// Puts the node into maintenance with a reason, which may be empty, or takes it out.
@@ -40,10 +73,11 @@ impl Core {
         &mut self,
         now: Instant,
         id: &ServiceId,
+        kind: ServiceMaintenance,
         reason: Option<&str>,
     ) -> Result<(), MaintenanceError> {
         let service = Arc::clone(self.service_of(id)?);
-        self.maintenance(now, of_service(&service, reason)?, Some(&service));
+        self.maintenance(now, of_service(&service, kind, reason)?, Some(&service));
         Ok(())
     }
 
@@ -90,12 +124,13 @@ fn of_node(reason: Option<&str>) -> MaintenanceCheck {
 
 fn of_service(
     service: &Service,
+    kind: ServiceMaintenance,
     reason: Option<&str>,
 ) -> Result<MaintenanceCheck, MaintenanceError> {
-    let id = format!("{SERVICE_MAINTENANCE}{}", service.id).parse()?;
+    let id = kind.check_id(&service.id)?;
     let check = reason.map(|reason| CheckDefinition {
         service_id: Some(service.id.clone()),
-        ..check("service", "Service Maintenance Mode", reason)
+        ..check("service", kind.check_name(), reason)
     });
     Ok((id, check))
 }

@@ -10,8 +10,8 @@ use tokio::time::Instant;
 
 use crate::health::{Input, Machine, Report, Timers};
 use crate::types::{
-    Check, CheckId, NODE_MAINTENANCE, NodeName, SERF_HEALTH, SERVERS_SERVICE, SERVICE_MAINTENANCE,
-    Service, ServiceId, Status,
+    Check, CheckId, NODE_MAINTENANCE, NodeName, SERF_HEALTH, SERVERS_SERVICE, SERVICE_DRAIN,
+    Service, ServiceId, Status, maintained_service,
 };
 
 mod files;
@@ -30,6 +30,7 @@ use super::state::{LocalCheck, LocalState};
 use super::turns::Turns;
 use files::FromFiles;
 use kept::DiskBacklog;
+pub use maintenance::ServiceMaintenance;
 use runs::FirstRuns;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -117,7 +118,7 @@ impl Core {
         let before = self.state.services.insert(id.clone(), Arc::clone(&service));
         lines::registered(before.as_deref(), &service);
         for kept in self.state.checks_of(&id) {
-            if replace_checks && !checks.contains_key(&kept) {
+            if ends_at_registration(&kept, &checks, replace_checks) {
                 self.remove_check(&kept);
             }
             // Kept ones too: the catalog may have lost the service, and its checks with it.
@@ -465,12 +466,21 @@ impl Core {
     }
 }
 
+/// Whether a service loses its check `id` when it is registered again with `checks`.
+fn ends_at_registration(
+    id: &CheckId,
+    checks: &BTreeMap<CheckId, CheckDefinition>,
+    replace_checks: bool,
+) -> bool {
+    id.as_str().starts_with(SERVICE_DRAIN) || (replace_checks && !checks.contains_key(id))
+}
+
 /// Whether only herald itself makes checks of this id: they decide the health of a whole node or
 /// service.
 fn is_own_check(id: &CheckId) -> bool {
     let id = id.as_str().to_ascii_lowercase();
     id == NODE_MAINTENANCE
-        || id.starts_with(SERVICE_MAINTENANCE)
+        || maintained_service(&id).is_some()
         || id.eq_ignore_ascii_case(SERF_HEALTH)
 }
 

@@ -70,6 +70,13 @@ impl Rotation {
         self.lock().current.first().copied()
     }
 
+    /// Lists all servers by address.
+    pub fn all(&self) -> Vec<SocketAddr> {
+        let mut all = self.lock().current.clone();
+        all.sort_unstable();
+        all
+    }
+
     /// Number of servers.
     pub fn len(&self) -> usize {
         self.lock().current.len()
@@ -204,6 +211,11 @@ impl Caller {
                 _ => return Err(error.into()),
             }
         }
+    }
+
+    /// Gives the pool, for calls to one particular server.
+    pub fn pool(&self) -> &Pool {
+        &self.pool
     }
 
     /// Gives up a server that has failed: what waits for it fails now.

@@ -17,7 +17,7 @@ use crate::types::{CheckId, ServiceId};
 use super::super::definition::{self, CheckDefinition, ServiceDefinition};
 use super::super::error::{RegisterError, UnknownCheck, UnknownService};
 use super::super::kept::{DiskContent, Record, SavedHealth};
-use super::Core;
+use super::{Core, ends_at_registration};
 
 /// Ids of what the disk may have otherwise, and what a start has yet to take up.
 #[derive(Debug, Default)]
@@ -278,7 +278,7 @@ impl Core {
         self.admit_checks(&checks)?;
         definition::tag_addresses(&mut service);
         let replaced = self.state.checks_of(&service.id).into_iter();
-        let replaced = replaced.filter(|id| replace_checks && !checks.contains_key(id));
+        let replaced = replaced.filter(|id| ends_at_registration(id, &checks, replace_checks));
         let mut records: Vec<_> = replaced.map(Record::NoCheck).collect();
         records.extend(self.move_records(&self.moves(&checks)?));
         records.push(Record::Service(Arc::new(service)));

@@ -1,6 +1,7 @@
 use super::*;
 use crate::clock;
 use crate::local::Limits;
+use crate::local::ServiceMaintenance;
 use crate::local::definition::tests::{service, ttl};
 use crate::local::files::{FileDefinitions, Placed};
 use crate::types::Status;
@@ -159,7 +160,9 @@ fn maintenance_survives() {
     register(&mut before, 80, &[]);
     before.node_maintenance(now, Some("disks"));
     let web = "web".parse().unwrap();
-    before.service_maintenance(now, &web, Some("")).unwrap();
+    before
+        .service_maintenance(now, &web, ServiceMaintenance::Manual, Some(""))
+        .unwrap();
     let mut core = restarted(&before, now, WALL);
     let node = core.state().check(&id("_node_maintenance")).unwrap();
     assert_eq!(
@@ -174,7 +177,8 @@ fn maintenance_survives() {
             .check
             .is_maintenance()
     );
-    core.service_maintenance(now, &web, None).unwrap();
+    core.service_maintenance(now, &web, ServiceMaintenance::Manual, None)
+        .unwrap();
     let core = restarted(&core, now, WALL);
     assert!(core.state().check(&of_service).is_none());
 }

@@ -278,7 +278,7 @@ fn maintenance_keeps_its_first_reason_and_ends() {
     for reason in ["first", "second"] {
         agent
             .core
-            .service_maintenance(now, &id, Some(reason))
+            .service_maintenance(now, &id, ServiceMaintenance::Manual, Some(reason))
             .unwrap();
     }
     agent.core.node_maintenance(now, Some(""));
@@ -305,12 +305,18 @@ fn maintenance_keeps_its_first_reason_and_ends() {
         *"Maintenance mode is enabled for this node, but no reason was provided. This is a default message."
     );
     assert_eq!(agent.core.state().health(&id).as_str(), "maintenance");
-    agent.core.service_maintenance(now, &id, None).unwrap();
+    agent
+        .core
+        .service_maintenance(now, &id, ServiceMaintenance::Manual, None)
+        .unwrap();
     agent.core.node_maintenance(now, None);
     assert_eq!(agent.core.state().health(&id).as_str(), "passing");
-    let unknown = agent
-        .core
-        .service_maintenance(now, &"nope".parse().unwrap(), None);
+    let unknown = agent.core.service_maintenance(
+        now,
+        &"nope".parse().unwrap(),
+        ServiceMaintenance::Manual,
+        None,
+    );
     assert!(matches!(unknown, Err(MaintenanceError::Unknown(_))));
 }
 

@@ -1,0 +1,108 @@
+//! `herald services drain`: takes an instance out of the answers, and waits until the servers agree.
+
+use std::time::Duration;
+
+use anyhow::Context as _;
+use itertools::Itertools as _;
+
+use crate::cli::connection::Connection;
+use crate::cli::text::escape;
+use crate::cli::{Exit, block_on, flags, print};
+use crate::client::drain::{DrainReport, WAIT_DEFAULT, WAIT_MAX};
+use crate::client::http::{Method, RequestError, encode};
+use crate::types::duration::{self, Span};
+
+/// Exit code where the agent has the change, but not every server has confirmed it.
+const UNCONFIRMED: u8 = 2;
+
+/// Takes an instance of this agent out of the answers, and returns once every living server confirms that.
+///
+/// Run it before the instance stops. The drain lasts until the instance is registered again over HTTP, or
+/// until -undo. Exits with 2 if a server does not confirm in time; the change then still reaches it later.
+#[derive(Debug, clap::Parser)]
+pub(super) struct Options {
+    #[command(flatten)]
+    connection: Connection,
+    /// End the drain. An instance that is not drained, or not registered, is no error.
+    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    undo: bool,
+    /// Longest wait for the servers, up to 30s.
+    #[arg(long, value_name = "duration", value_parser = wait, default_value = duration::format(WAIT_DEFAULT))]
+    wait: Duration,
+    /// Id of the instance.
+    id: String,
+}
+
+pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
+    let Options {
+        connection,
+        undo,
+        wait,
+        id,
+    } = flags::parse("services drain", arguments)?;
+    let mut client = connection.client()?;
+    // A stop hook must not hang on an agent that does.
+    client.limit = wait + Duration::from_secs(5);
+    let wait = duration::format(wait);
+    let path = format!(
+        "/v1/agent/service/drain/{}?enable={}&wait={}",
+        encode(&id),
+        !undo,
+        encode(&wait)
+    );
+    let (_, report): (_, DrainReport) =
+        match block_on(client.read(Method::PUT, &path, String::new()))? {
+            // A unit's first start comes before the registration.
+            Err(error) if undo && is_unknown_service(&error) => {
+                print(&format!(
+                    "Service is not registered, so not drained: {}\n",
+                    escape(&id)
+                ));
+                return Ok(());
+            }
+            answer => {
+                answer.with_context(|| format!("Error changing the drain of service {id:?}"))?
+            }
+        };
+
+    let done = if undo {
+        "Ended the drain of"
+    } else {
+        "Drained"
+    };
+    let (confirmed, all) = (
+        report.confirmed.len(),
+        report.confirmed.len() + report.unconfirmed.len(),
+    );
+    print(&format!(
+        "{done} service: {} ({confirmed} of {all} servers confirm)\n",
+        escape(&id)
+    ));
+    if all == 0 {
+        eprintln!("The agent knows no living server. It tells them when it does.");
+    } else if confirmed < all {
+        eprintln!(
+            "No confirmation within {wait} from {}.",
+            report.unconfirmed.iter().join(", ")
+        );
+    } else {
+        return Ok(());
+    }
+    Err(Exit::Code(UNCONFIRMED))
+}
+
+fn wait(text: &str) -> Result<Duration, String> {
+    match duration::parse(text) {
+        Ok(Span::Forward(wait)) if !wait.is_zero() && wait <= WAIT_MAX => Ok(wait),
+        _ => Err(format!(
+            "expected a duration above 0s and up to {}",
+            duration::format(WAIT_MAX)
+        )),
+    }
+}
+
+/// Whether an agent says that it has no such service. Another 404 comes from something that cannot drain.
+fn is_unknown_service(error: &RequestError) -> bool {
+    matches!(error, RequestError::Status { status, text }
+        if status.as_u16() == 404 && text.starts_with("No service registered"))
+}

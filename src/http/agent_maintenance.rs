@@ -1,0 +1,124 @@
+//! Maintenance and drains: the paths of `/v1/agent` that keep this node or a service out of the answers.
+
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::http::StatusCode;
+
+use super::Shared;
+use super::error::ApiError;
+use super::extract::Tail;
+use super::json::Json;
+use super::query::{Query, cut, parse_bool};
+use super::routes::Routes;
+use crate::client::drain::{DrainReport, WAIT_DEFAULT, WAIT_MAX};
+use crate::clock;
+use crate::local::{ChangeError, MaintenanceError, ServiceMaintenance};
+use crate::types::{CheckId, RequestContext, duration};
+
+/// The notes of a drain's check, which `herald maint` and `herald explain` show.
+const DRAIN_REASON: &str = "drained until it is registered again, or `herald services drain -undo`";
+
+/// Adds the paths of this group.
+pub(crate) fn routes(routes: Routes) -> Routes {
+    routes
+        .write("/v1/agent/maintenance", node_maintenance)
+        .write_below("/v1/agent/service/maintenance/", service_maintenance)
+        .write_below("/v1/agent/service/drain/", drain)
+}
+
+/// `PUT /v1/agent/maintenance?enable=&reason=`.
+async fn node_maintenance(State(app): State<Shared>, query: Query) -> Result<StatusCode, ApiError> {
+    match app.local.node_maintenance(reason(&query)?).await {
+        Ok(()) => Ok(StatusCode::OK),
+        Err(ChangeError::Keep(error)) => Err(error.into()),
+    }
+}
+
+/// `PUT /v1/agent/service/maintenance/:id?enable=&reason=`.
+async fn service_maintenance(
+    State(app): State<Shared>,
+    query: Query,
+    Tail(id): Tail,
+) -> Result<StatusCode, ApiError> {
+    require_id(&id)?;
+    switch(&app, &id, ServiceMaintenance::Manual, reason(&query)?).await?;
+    Ok(StatusCode::OK)
+}
+
+/// `PUT /v1/agent/service/drain/:id?enable=[&wait=]`: begins or ends a drain, and waits for the servers.
+///
+/// The change stands also where servers do not confirm it in time.
+async fn drain(
+    State(app): State<Shared>,
+    context: RequestContext,
+    query: Query,
+    Tail(id): Tail,
+) -> Result<Json<DrainReport>, ApiError> {
+    require_id(&id)?;
+    app.api.require_local(&context)?;
+    let (begins, deadline) = (is_enabled(&query)?, clock::now() + wait(&context)?);
+    let reason = begins.then_some(DRAIN_REASON);
+    let check = switch(&app, &id, ServiceMaintenance::Drain, reason).await?;
+    let node = app.local.node_name();
+    let (confirmed, unconfirmed) = app
+        .api
+        .confirm_check(&context, node, &check, begins, deadline)
+        .await;
+    Ok(Json(DrainReport {
+        confirmed,
+        unconfirmed,
+    }))
+}
+
+/// Begins a service's maintenance with a reason, or ends it without one. Gives the id of its check.
+async fn switch(
+    app: &Shared,
+    id: &str,
+    kind: ServiceMaintenance,
+    reason: Option<&str>,
+) -> Result<CheckId, ApiError> {
+    let unknown = || ApiError::not_found(format!("No service registered with ID {id:?}"));
+    let service = id.parse().map_err(|_| unknown())?;
+    let switched = app.local.service_maintenance(&service, kind, reason).await;
+    switched.map_err(|error| match error {
+        ChangeError::Refused(MaintenanceError::Unknown(_)) => unknown(),
+        ChangeError::Refused(MaintenanceError::Id(error)) => {
+            ApiError::bad_request(error.to_string())
+        }
+        ChangeError::Keep(error) => error.into(),
+    })?;
+    Ok(kind
+        .check_id(&service)
+        .expect("a check had this id just now"))
+}
+
+fn require_id(id: &str) -> Result<(), ApiError> {
+    if id.is_empty() {
+        return Err(ApiError::bad_request("Missing service ID"));
+    }
+    Ok(())
+}
+
+/// Gives the reason, which may be empty, to go into maintenance; `None` to come out.
+fn reason(query: &Query) -> Result<Option<&str>, ApiError> {
+    Ok(is_enabled(query)?.then(|| query.get("reason").unwrap_or_default()))
+}
+
+fn is_enabled(query: &Query) -> Result<bool, ApiError> {
+    let enable = query.get("enable");
+    let enable = enable.ok_or_else(|| ApiError::bad_request("Missing value for enable"))?;
+    parse_bool(enable)
+        .ok_or_else(|| ApiError::bad_request(format!("Invalid value for enable: {}", cut(enable))))
+}
+
+fn wait(context: &RequestContext) -> Result<Duration, ApiError> {
+    let wait = context.wait.unwrap_or(WAIT_DEFAULT);
+    if wait > WAIT_MAX {
+        let [wait, most] = [wait, WAIT_MAX].map(duration::format);
+        return Err(ApiError::bad_request(format!(
+            "wait is {wait}, but at most {most} is allowed"
+        )));
+    }
+    Ok(wait)
+}

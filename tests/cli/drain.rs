@@ -1,0 +1,114 @@
+//! `herald services drain` at one agent. `cluster::drain` has several servers.
+
+use serde_json::json;
+
+use super::ask;
+use crate::support::agent::TestAgent;
+use crate::support::http::put;
+
+const DRAINED: &str = "Drained service: web/1 (1 of 1 servers confirm)\n";
+const ENDED: &str = "Ended the drain of service: web/1 (1 of 1 servers confirm)\n";
+
+async fn start() -> TestAgent {
+    let agent = TestAgent::start().await;
+    register(&agent).await;
+    agent
+}
+
+async fn register(agent: &TestAgent) {
+    agent
+        .register(json!({"Name": "web", "ID": "web/1", "Port": 80}))
+        .await;
+}
+
+async fn is_answered(agent: &TestAgent) -> bool {
+    !agent
+        .ask("web.service.consul SRV")
+        .await
+        .message
+        .answers
+        .is_empty()
+}
+
+#[tokio::test]
+async fn a_drain_lasts_until_it_is_undone_or_the_instance_is_registered_again() {
+    let agent = start().await;
+    for _twice in 0..2 {
+        ask(&agent, "services drain web/1").await.is(0, DRAINED, "");
+        assert!(!is_answered(&agent).await);
+    }
+    for command in ["maint", "explain web.service.consul"] {
+        let shown = ask(&agent, command).await;
+        assert!(shown.out.contains("drained until"), "{shown:?}");
+    }
+    ask(&agent, "services drain -undo web/1")
+        .await
+        .is(0, ENDED, "");
+    assert!(is_answered(&agent).await);
+
+    ask(&agent, "services drain web/1 -wait 30s")
+        .await
+        .is(0, DRAINED, "");
+    register(&agent).await;
+    assert!(is_answered(&agent).await);
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn a_drain_and_an_operators_maintenance_do_not_end_each_other() {
+    let agent = start().await;
+    ask(&agent, "maint -enable -service web/1").await;
+    ask(&agent, "services drain web/1").await.is(0, DRAINED, "");
+    ask(&agent, "services drain -undo web/1")
+        .await
+        .is(0, ENDED, "");
+    register(&agent).await;
+    assert!(!is_answered(&agent).await);
+
+    ask(&agent, "services drain web/1").await.is(0, DRAINED, "");
+    ask(&agent, "maint -disable -service web/1").await;
+    assert!(!is_answered(&agent).await);
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn an_undo_before_the_first_registration_succeeds() {
+    let agent = start().await;
+    let text = "Service is not registered, so not drained: new\n";
+    ask(&agent, "services drain -undo new")
+        .await
+        .is(0, text, "");
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn bad_input_is_refused_and_drains_nothing() {
+    let agent = start().await;
+    for (arguments, text) in [
+        ("wbe/1", "No service registered with ID \"wbe/1\""),
+        ("web/1 -wait 31s", "up to 30s"),
+        ("web/1 -wait 0s", "above 0s"),
+        ("web/1 -wait 2", "expected a duration"),
+        ("web/1 web/2", "web/2"),
+    ] {
+        let refused = ask(&agent, &format!("services drain {arguments}")).await;
+        assert!(
+            refused.code == 1 && refused.err.contains(text),
+            "{refused:?}"
+        );
+    }
+    for (tail, text) in [
+        ("?enable=true", "Missing service ID"),
+        ("web/1", "Missing value for enable"),
+        ("web/1?enable=true&wait=1m", "at most 30s"),
+    ] {
+        let path = format!("/v1/agent/service/drain/{tail}");
+        let reply = put(agent.http_address(), &path, "").await;
+        assert!(reply.status == 400 && reply.text().contains(text), "{tail}");
+    }
+    let forged = r#"{"ID": "_service_drain:web/1", "Name": "x", "TTL": "1m"}"#;
+    let reply = put(agent.http_address(), "/v1/agent/check/register", forged).await;
+    assert_eq!(reply.status, 400);
+    assert!(is_answered(&agent).await);
+    agent.stop().await;
+}
