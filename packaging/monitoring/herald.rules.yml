@@ -1,0 +1,85 @@
+# Alerts for herald. They expect one job for each cluster, whose name begins with "herald".
+# docs/operating.md has the scrape configuration.
+groups:
+  - name: herald
+    rules:
+      - alert: HeraldAgentDown
+        expr: up{job=~"herald.*"} == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Prometheus cannot scrape the agent at {{ $labels.instance }}."
+
+      - alert: HeraldNoLeader
+        expr: max by (job) (herald_raft_is_leader) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No server of {{ $labels.job }} leads. Writes fail, and DNS answers are stale."
+
+      - alert: HeraldLeaderChangesOften
+        expr: max by (job) (increase(herald_raft_leader_changes_total[15m])) > 5
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The leader of {{ $labels.job }} changed more than five times in 15 minutes."
+
+      - alert: HeraldRaftStopped
+        expr: herald_raft_stopped == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Raft has stopped on {{ $labels.instance }}. Its log says why."
+
+      - alert: HeraldDiskFull
+        expr: herald_raft_log_full == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The Raft log of {{ $labels.instance }} waits for room on the disk."
+
+      - alert: HeraldMemberFailed
+        expr: max by (job) (herald_gossip_members{pool="lan",status="failed"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has failed members. Start them, or run herald force-leave."
+
+      - alert: HeraldCatalogNearlyFull
+        expr: max by (job) (herald_catalog_octets / (herald_catalog_octets_max > 0)) > 0.8
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The catalog of {{ $labels.job }} takes over 80 % of limits.catalog_octets_max."
+
+      - alert: HeraldSyncFailing
+        expr: rate(herald_local_sync_failures_total[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot write its registrations to the catalog."
+
+      - alert: HeraldDnsFailing
+        expr: |
+          sum by (job, instance) (rate(herald_dns_answers_total{rcode="2"}[5m]))
+            / sum by (job, instance) (rate(herald_dns_answers_total[5m])) > 0.05
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} answers over 5 % of its queries with SERVFAIL."
+
+      - alert: HeraldDnsStale
+        expr: sum by (job, instance) (rate(herald_dns_stale_answers_total[2m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} gives stale answers, because it does not hear from a leader."
+
+      - alert: HeraldDnsOverloaded
+        expr: |
+          sum by (job, instance) (rate(herald_dns_shed_total[2m]))
+            + sum by (job, instance) (rate(herald_dns_kernel_drops_total[2m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} drops queries, because more arrive than it can answer."
