@@ -72,12 +72,13 @@ class Shell:
             output += more
         return int(done[1]), output[: done.start()].decode(errors="replace")
 
-    def run(self, block):
+    def run(self, block, errors=False):
+        """Runs a block. With `errors`, a command may fail if the page shows what it prints."""
         for command, shown in block.commands():
             deadline = time.monotonic() + PATIENCE
             while True:
                 status, output = self.execute(command)
-                if status == 0 and (not shown or matches(shown, output)):
+                if (status == 0 or errors and shown) and (not shown or matches(shown, output)):
                     break
                 report = f"{block.place}: `{command}` exited with {status} and printed:\n{output}\nThe page shows:\n{shown}"
                 assert time.monotonic() < deadline, report
