@@ -261,6 +261,19 @@ async fn servers_of_other_datacenters_are_named_with_theirs() {
 }
 
 #[tokio::test]
+async fn the_list_of_peers_takes_the_flags_of_reads() {
+    let agent = crate::support::agent::TestAgent::start().await;
+    let stale = super::ask(&agent, "operator raft list-peers -stale").await;
+    assert!(stale.code == 0 && stale.out.contains("leader"), "{stale:?}");
+    let elsewhere = super::ask(&agent, "operator raft list-peers -datacenter=dc9").await;
+    assert!(
+        elsewhere.err.contains("No path to datacenter"),
+        "{elsewhere:?}"
+    );
+    agent.stop().await;
+}
+
+#[tokio::test]
 async fn a_server_without_a_cluster_says_so_instead_of_listing_nobody() {
     let script = Script::start(vec![ok(r#"{"Servers": [], "Index": 0}"#)]).await;
     let address = format!("-http-addr={}", script.address);

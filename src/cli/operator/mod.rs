@@ -7,7 +7,7 @@ use clap::CommandFactory as _;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::connection::Connection;
+use super::connection::{Connection, ServerRead, with_query};
 use super::members::Member;
 use super::table::{row, table};
 use super::{Command, Definition, Exit, block_on, commands, dispatch_below, flags, print};
@@ -38,6 +38,8 @@ fn raft(arguments: &[String]) -> Result<(), Exit> {
 struct ListOptions {
     #[command(flatten)]
     connection: Connection,
+    #[command(flatten)]
+    read: ServerRead,
 }
 
 /// Removes a server from the cluster; ask the server that leads.
@@ -74,8 +76,12 @@ struct Server {
 fn list_peers(arguments: &[String]) -> Result<(), Exit> {
     let options: ListOptions = flags::parse("operator raft list-peers", arguments)?;
     let client = options.connection.client()?;
-    let configuration: Configuration = block_on(client.get("/v1/operator/raft/configuration"))?
-        .context("Error getting the servers")?;
+    let path = with_query(
+        "/v1/operator/raft/configuration",
+        &options.read.parameters(),
+    );
+    let configuration: Configuration =
+        block_on(client.get(&path))?.context("Error getting the servers")?;
     if configuration.servers.is_empty() {
         return Err(anyhow!("Error getting the servers: this server is in no cluster yet").into());
     }
