@@ -1,0 +1,43 @@
+# The image of herald; docs/containers.md tells how to use it. Needs BuildKit, the default since Docker 23.
+#
+#   docker build -t herald .                              with a shell and curl, for script checks
+#   docker build -t herald --build-arg SYSTEM=bare .      nothing but herald and the trusted authorities
+#
+# With `--build-arg FILES=prebuilt`, the files come from `packaging/image-files BINARY target/image` and
+# nothing is compiled. Together with SYSTEM=bare, that pulls no image.
+ARG RUST=rust:1-bookworm
+ARG DEBIAN=debian:bookworm-slim
+ARG FILES=compiled
+ARG SYSTEM=shell
+
+FROM ${RUST} AS compiled
+RUN apt-get update && apt-get install -y --no-install-recommends musl-tools valgrind bind9-dnsutils curl
+WORKDIR /source
+COPY . .
+RUN binary=$(packaging/build) && packaging/image-files "$binary" /image
+
+FROM scratch AS prebuilt
+COPY target/image /image
+
+FROM ${FILES} AS files
+
+FROM ${DEBIAN} AS shell
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates curl && rm -rf /var/lib/apt/lists/*
+
+FROM scratch AS bare
+COPY --from=files /image/etc /etc
+
+FROM ${SYSTEM}
+LABEL org.opencontainers.image.title="herald" \
+      org.opencontainers.image.description="DNS-first service discovery" \
+      org.opencontainers.image.licenses="MIT OR Apache-2.0"
+COPY --from=files /image/usr /usr
+# The numbers are those of the user in Consul's image, so that its volumes can be mounted.
+COPY --from=files --chown=100:1000 /image/consul /consul
+USER 100:1000
+VOLUME /consul/data /consul/config
+EXPOSE 8300 8301 8301/udp 8302 8302/udp 8500 8600 8600/udp
+# The health check and `docker exec` find the agent through this file, wherever it listens.
+ENV HERALD_HTTP_ADDR_FILE=/dev/shm/herald-http-addr
+HEALTHCHECK --interval=5s --timeout=3s --start-period=30s CMD ["herald", "info"]
+ENTRYPOINT ["herald", "container", "--"]
