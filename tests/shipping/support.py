@@ -35,12 +35,14 @@ def eventually(what, probe, seconds=60):
         time.sleep(0.1)
 
 
-def isolate():
+def isolate(before=lambda: None):
     """Runs this program again in network, mount and process namespaces of its own, with loopback up.
 
-    The kernel ends all processes that the program has started when it exits.
+    The kernel ends all processes that the program has started when it exits. `before` runs once, while the
+    network is still there.
     """
     if os.getpid() != 1:
+        before()
         namespaces = ["--net", "--mount-proc", "--pid", "--fork", "--kill-child"]
         os.execvp("unshare", ["unshare", *namespaces, sys.executable, "-u", *sys.argv])
     run("ip", "link", "set", "lo", "up")
