@@ -16,10 +16,10 @@ keys! {
         datacenter: Datacenter = datacenter,
         /// This server's address for peers (port 8300).
         address: SocketAddr = address,
-        /// Wait of a long poll that names none, or zero.
+        /// Time that a long poll waits if its request names none.
         wait_default: Duration = Duration::from_secs(300)
             => key("default_query_time").shown_as("DefaultQueryTime", time),
-        /// Longest wait of a long poll.
+        /// Longest time that a long poll waits.
         wait_max: Duration = Duration::from_secs(600)
             => key("max_query_time").shown_as("MaxQueryTime", time),
     }

@@ -14,23 +14,43 @@ use crate::{dns, http, local, raft, rpc};
 keys! {
     /// The keys that set no field of a part directly. A port of -1 is off; 0 lets the system choose.
     pub(super) struct Host {
+        /// Name of this node. Default: the host's name.
         node: Option<NodeName> => key("node_name"),
+        /// Id of this node. Default: the one in the file `node-id` of `data_dir`, else a new one.
         node_id: Option<NodeId> => key("node_id"),
+        /// Directory for what must survive a restart. The agent needs it, except with `-dev`.
         data_dir: Option<PathBuf> => key("data_dir"),
+        /// Name of the primary datacenter. Only the agent's own is accepted.
         primary_datacenter: Option<Datacenter> => key("primary_datacenter"),
+        /// Keeps the keys of gossip in memory only, not in files of `data_dir`.
         disable_keyring_file: bool => key("disable_keyring_file"),
+        /// Address on which the agent listens for other agents, or a template.
         bind: IpAddr = Ipv4Addr::UNSPECIFIED.into() => key("bind_addr"),
+        /// Address on which gossip within the datacenter listens, or a template. Default:
+        /// `bind_addr`.
         lan_bind: Option<IpAddr> => key("serf_lan"),
+        /// Address on which gossip between datacenters listens, or a template. Default:
+        /// `bind_addr`.
         wan_bind: Option<IpAddr> => key("serf_wan"),
+        /// Address at which other agents reach this one, or a template. Default: `bind_addr`; if
+        /// that means all addresses, one of this machine.
         advertise: Option<IpAddr> => key("advertise_addr"),
+        /// Address at which other datacenters reach this agent, or a template. Default:
+        /// `advertise_addr`.
         advertise_wan: Option<IpAddr> => key("advertise_addr_wan"),
+        /// Addresses on which DNS listens, or templates. Default: `client_addr`.
         dns_addresses: Option<Vec<IpAddr>> => key_with("addresses.dns", |it| Some(ip_list(it))),
+        /// Addresses on which HTTP listens, or templates. Default: `client_addr`.
         http_addresses: Option<Vec<IpAddr>> => key_with("addresses.http", |it| Some(ip_list(it))),
+        /// Port on which a server takes calls of agents and of other servers.
         server_port: Option<u16> = Some(8300) => port("ports.server"),
-        /// Gossip within the datacenter cannot be off.
+        /// Port for gossip within the datacenter. It cannot be off.
         lan_port: u16 = 8301 => key("ports.serf_lan"),
+        /// Port for gossip between datacenters; -1 turns that off.
         wan_port: Option<u16> = Some(8302) => port("ports.serf_wan"),
+        /// Port for HTTP; -1 turns HTTP off, and 0 lets the system choose.
         http_port: Option<u16> = Some(8500) => port("ports.http"),
+        /// Port for DNS; -1 turns DNS off, and 0 lets the system choose.
         dns_port: Option<u16> = Some(8600) => port("ports.dns"),
     }
 }
@@ -44,18 +64,18 @@ keys! {
         /// Id of its node (`node_id`). Default: the one in the file `node-id` of `data_dir`, else a
         /// new one.
         node_id: NodeId = id => derived().shown_as("NodeID", text),
-        /// Its datacenter.
+        /// Name of this agent's datacenter.
         datacenter: Datacenter = "dc1".parse().expect("the name is a label")
             => key("datacenter").shown_as("Datacenter", text),
-        /// Metadata of its node.
+        /// Metadata of this node. Default: none.
         meta: Meta
             => key::<Meta>("node_meta").reloads().shown_as("NodeMeta", |it| it.iter().collect()),
-        /// Whether it is a server.
+        /// Runs the agent as a server, which keeps a copy of the catalog.
         server: bool => key("server").shown("ServerMode"),
-        /// Whether it was told to elect itself (`bootstrap`, or `bootstrap_expect` of 1).
+        /// Lets this server found a cluster alone. A `bootstrap_expect` of 1 does the same.
         bootstrap: bool => key("bootstrap").shown("Bootstrap"),
-        /// Servers that found a cluster together, this one included (`bootstrap_expect` from 2 on);
-        /// 0 if it was not told to.
+        /// Number of servers that found a cluster together, this one included. With 0 the server
+        /// waits until a cluster takes it in.
         expect: u32 => integer("bootstrap_expect", 0..=u32::MAX.into()).shown("BootstrapExpect"),
         /// Whether it runs in development mode (`-dev`).
         development: bool => derived().shown("DevMode"),
@@ -68,7 +88,7 @@ keys! {
         /// Address for gossip between datacenters (`advertise_addr_wan` and `ports.serf_wan`);
         /// `None` if it is off.
         serf_wan: Option<SocketAddr> = host.wan_port.map(|port| SocketAddr::new(wan, port)),
-        /// Addresses that clients of HTTP and DNS use.
+        /// Addresses on which HTTP and DNS listen, or templates.
         client: Vec<IpAddr> = vec![Ipv4Addr::LOCALHOST.into()]
             => key_with("client_addr", ip_list).shown("ClientAddrs"),
         /// The address that agents of other datacenters use (`advertise_addr_wan`). Default: the

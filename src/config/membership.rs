@@ -26,17 +26,18 @@ keys! {
         /// That of the servers of all datacenters; `None` for a client agent, and where it is off
         /// (`ports.serf_wan` of -1).
         wan: Option<Pool> = Pool::wan(host, identity) => pool("WAN"),
-        /// Key for pools that have no keyring file yet. Default: no encryption.
+        /// Key that encrypts gossip, as `herald keygen` prints it, or `@path` of a file that holds
+        /// it. A keyring in `data_dir` wins over it. Default: no encryption.
         encrypt: Option<GossipKey>
             => key::<Option<_>>("encrypt")
                 .shown_as("EncryptKey", |key| key.as_ref().map_or("", |_| "hidden").into()),
-        /// Whether what cannot be decrypted is dropped.
+        /// Drops gossip that the agent cannot decrypt.
         verify_incoming: bool = true
             => key("encrypt_verify_incoming").shown("EncryptVerifyIncoming"),
-        /// Whether what is sent is encrypted.
+        /// Encrypts the gossip that the agent sends, if it has a key.
         verify_outgoing: bool = true
             => key("encrypt_verify_outgoing").shown("EncryptVerifyOutgoing"),
-        /// Whether members that are remembered are joined although this agent had left.
+        /// Joins the remembered members at the start, although this agent had left.
         rejoin_after_leave: bool => key("rejoin_after_leave").shown("RejoinAfterLeave"),
     }
     pub(super) fn new(host: &Host, identity: &Identity);
@@ -55,7 +56,7 @@ keys! {
         swim: swim::Config => part(),
         /// Timing of the layer above.
         serf: serf::Config => part(),
-        /// Networks whose members are talked to; empty for all.
+        /// Networks whose agents may be members of the pool. Default: all.
         allowed: Vec<Network>
             => key::<Vec<_>>("serf_lan_allowed_cidrs|serf_wan_allowed_cidrs")
                 .shown_as("SerfAllowedCIDRs*", |all| all.iter().map(text).collect()),
@@ -74,16 +75,16 @@ keys! {
     /// The agents to join in one pool.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Join {
-        /// One of them must be reached at the start.
+        /// Agents to join at the start. The start fails if none of them answers.
         start: Vec<Target>
             => key_with("start_join|start_join_wan", targets).shown("StartJoinAddrs*"),
-        /// Tried again and again until one is reached.
+        /// Agents to join in the background. The agent tries again until one answers.
         retry: Vec<Target> => key_with("retry_join|retry_join_wan", targets).shown("RetryJoin*"),
-        /// Time between two attempts.
+        /// Time between two attempts to join.
         interval: Duration = Duration::from_secs(30)
             => span("retry_interval|retry_interval_wan", Duration::from_millis(100)..=Duration::MAX)
                 .shown_as("RetryJoinInterval*", time),
-        /// Attempts after which the agent stops; 0 is no bound.
+        /// Number of failed attempts to join after which the agent stops; 0 is no bound.
         attempts_max: u32
             => integer("retry_max|retry_max_wan", 0..=u32::MAX.into())
                 .shown("RetryJoinMaxAttempts*"),

@@ -82,14 +82,15 @@ keys! {
         /// Reads and writes of shared state.
         api: api::Config = api::Config::new(identity.datacenter.clone(), identity.server_address)
             => part(),
-        /// Octets of memory that the catalog of a server may take; at that, nothing new enters. 0
-        /// is no bound. Default: a quarter of what this process may take.
+        /// Octets of memory that the catalog of a server may take. A full catalog refuses new
+        /// entries; 0 is no bound. Default: a quarter of the memory that the process may take.
         catalog_octets_max: u64 = memory::octets().map_or(0, |octets| octets / 4)
             => integer("limits.catalog_octets_max", 0..=i64::MAX).reloads(),
         /// Services and checks of this node.
         local: local::Config
             = local::Config::new(identity.entry(), identity.server, identity.state_dir()) => part(),
-        /// Those that the files define.
+        /// Services and checks that the agent registers. Each key takes one definition or a list of
+        /// them. Default: none.
         definitions: local::FileDefinitions => local::FileDefinitions::key().reloads(),
         /// This node's own entry in the catalog.
         leader: leader::Config = leader::Config {
@@ -100,7 +101,7 @@ keys! {
         /// What DNS answers.
         answers: dns::Options
             = dns::Options::new(identity.datacenter.clone(), identity.node.clone()) => part(),
-        /// Directory of static zones.
+        /// Directory of zone files that DNS serves as static zones.
         zones_dir: Option<PathBuf> => key("zones_dir"),
         /// Where DNS listens; `None` if it is off.
         dns: Option<dns::Config> = host.dns(identity) => part(),
@@ -120,9 +121,9 @@ keys! {
     /// What is logged.
     #[derive(Clone, Debug)]
     pub struct Log {
-        /// The least severe level that is logged; `-dev` sets `DEBUG`.
+        /// Least severe level that is logged: `trace`, `debug`, `info`, `warn` or `error`.
         level: Level = Level::Info => key("log_level").reloads().shown_as("LogLevel", text),
-        /// One JSON object a line.
+        /// Writes the log as one JSON object a line.
         json: bool => key("log_json"),
         /// Files that get the log besides standard output.
         file: Option<FileConfig> => log_file(),
@@ -142,12 +143,14 @@ keys! {
     /// Which signals make an agent leave the cluster before it stops.
     #[derive(Clone, Copy, Debug)]
     pub struct Leave {
-        /// Whether SIGTERM does.
+        /// Makes the agent leave the cluster on SIGTERM before it stops. Default: `true` on a
+        /// client agent, `false` on a server.
         on_terminate: bool = !server => key("leave_on_terminate"),
-        /// Whether SIGINT does.
+        /// Decides whether the agent leaves the cluster on SIGINT: with `skip_leave_on_interrupt`
+        /// it only stops. Default: a client agent leaves, a server only stops.
         on_interrupt: bool = !server
             => key_with("skip_leave_on_interrupt", |skip| Some(!skip.get::<bool>()?)),
-        /// Longest wait of a server for the others to go on without it.
+        /// Longest time that a leaving server waits for the others to go on without it.
         drain: Duration = Duration::from_secs(5)
             => key("performance.leave_drain_time").shown_as("LeaveDrainTime", time),
     }

@@ -15,7 +15,8 @@ keys! {
         addresses: Vec<IpAddr> = vec![Ipv4Addr::LOCALHOST.into()],
         /// Port of all of them; 0 lets the system pick one that is free on all.
         port: u16 = 8600,
-        /// UDP worker threads. Default: one for each core that this process may use.
+        /// Number of threads that answer over UDP; 0 means the default. Default: one for each core
+        /// that the process may use.
         workers: Option<NonZeroUsize>
             => key_with("dns_config.workers", |it| it.integer(0..=1_024).map(NonZeroUsize::new)),
         /// Whether to move datagrams in batches where the system can.
@@ -23,8 +24,8 @@ keys! {
         /// What a UDP socket's queue in the kernel may hold, in octets of the kernel's own
         /// accounting (a small query counts for some 400).
         receive_buffer_octets: usize = 4 * 1024 * 1024,
-        /// A queue that was never empty for this long stands: more arrives than can be answered. A
-        /// query that is late for another reason is answered.
+        /// Time for which a queue of UDP queries may go without being empty. After it the agent
+        /// counts as overloaded, and drops queries that have waited long.
         queue_deadline: Duration = Duration::from_millis(100)
             => key("dns_config.queueing_deadline"),
         /// Queries that have waited longer are shed while their queue stands.
@@ -42,7 +43,7 @@ keys! {
     /// Bounds of TCP connections.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct TcpLimits {
-        /// Connections at one time; one more is closed at once.
+        /// Most DNS connections over TCP at one time; the agent closes one more at once.
         connections_max: usize = 1_024 => integer("dns_config.tcp_connections_max", 1..=1_000_000),
         /// Of those, connections of one client address; one more is closed at once.
         client_connections_max: usize = 256,

@@ -14,16 +14,16 @@ keys! {
     /// Timers of the SOA record, in whole seconds (`dns_config.soa`, RFC 1035 §3.3.13).
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Soa {
-        /// Time between a secondary's refreshes.
+        /// Seconds between two refreshes of a secondary name server, as the SOA record tells them.
         refresh: Duration = Duration::from_secs(3_600)
             => key_with("dns_config.soa.refresh", seconds).reloads(),
-        /// Time after which a failed refresh is retried.
+        /// Seconds after which a secondary name server retries a failed refresh.
         retry: Duration = Duration::from_secs(600)
             => key_with("dns_config.soa.retry", seconds).reloads(),
-        /// Time after which a secondary stops answering.
+        /// Seconds after which a secondary name server stops answering.
         expire: Duration = Duration::from_secs(86_400)
             => key_with("dns_config.soa.expire", seconds).reloads(),
-        /// TTL of negative answers (RFC 2308 §4), and of the SOA record itself.
+        /// TTL in seconds of negative answers (RFC 2308 §4), and of the SOA record itself.
         min_ttl: Duration => key_with("dns_config.soa.min_ttl", seconds).reloads(),
     }
 }
@@ -32,10 +32,10 @@ keys! {
     /// The choices as configured, unchecked. Times count in whole seconds; fractions are cut off.
     #[derive(Clone, Debug)]
     pub struct Options {
-        /// The zone.
+        /// Domain that DNS answers for.
         domain: String = "consul.".to_owned()
             => key_with("domain", |it| domain(it.filled()?)).shown("DNSDomain"),
-        /// A second zone with the same content.
+        /// Second domain with the same content.
         alt_domain: Option<String>
             => key_with("alt_domain", |it| Some(domain(it.filled()?))).shown("DNSAltDomain"),
         /// The local datacenter.
@@ -47,45 +47,47 @@ keys! {
         /// TTL of the records of nodes.
         node_ttl: Duration
             => key_with("dns_config.node_ttl", ttl).reloads().shown_as("DNSNodeTTL", time),
-        /// By service name; a key that ends in `*` is a prefix, the longest wins, and a whole name
-        /// wins over any prefix.
+        /// TTL of the records of services, by service name. A name that ends in `*` is a prefix. A
+        /// whole name wins over a prefix, and a longer prefix over a shorter one.
         service_ttl: BTreeMap<String, Duration>
             => key_with("dns_config.service_ttl", |it| it.map(ttl).map(BTreeMap::from_iter))
                 .reloads(),
-        /// Instances with a warning are left out.
+        /// Leaves instances with a warning out of the answers, as well as critical ones.
         only_passing: bool => key("dns_config.only_passing").reloads().shown("DNSOnlyPassing"),
-        /// TC is set where answers were left out.
+        /// Sets the TC flag on a UDP answer that lacks records, so that the client asks again over
+        /// TCP.
         enable_truncate: bool
             => key("dns_config.enable_truncate").reloads().shown("DNSEnableTruncate"),
-        /// Most answers to a client without EDNS; above 8 counts as 8.
+        /// Most records in a UDP answer to a client without EDNS; more than 8 count as 8.
         udp_answer_limit: usize = 3
             => integer("dns_config.udp_answer_limit", 1..=65_535)
                 .reloads().shown("DNSUDPAnswerLimit"),
-        /// Most addresses in one answer over any transport; 0, the default, means no limit.
+        /// Most addresses in one answer over any transport; 0 is no limit.
         a_record_limit: usize
             => integer("dns_config.a_record_limit", 0..=65_535).reloads().shown("DNSARecordLimit"),
-        /// Whether answers spell out each name.
+        /// Spells out each name in an answer instead of compressing it.
         disable_compression: bool
             => key("dns_config.disable_compression").reloads().shown("DNSDisableCompression"),
-        /// Whether the metadata of nodes stands in the additional section.
+        /// Adds the metadata of nodes to the additional section, as TXT records.
         enable_additional_node_meta_txt: bool = true
             => key("dns_config.enable_additional_node_meta_txt").reloads().shown("DNSNodeMetaTXT"),
         /// Timers of the SOA record.
         soa: Soa => part(),
-        /// Whether answers come from memory without asking the leader.
+        /// Lets DNS answer from the agent's memory without asking the leader.
         allow_stale: bool = true => key("dns_config.allow_stale").reloads().shown("DNSAllowStale"),
-        /// Above this the leader is asked first.
+        /// Age of the agent's memory above which DNS asks the leader first.
         max_stale: Duration = Duration::from_secs(87_600 * 3_600)
             => key("dns_config.max_stale").reloads(),
-        /// Largest datagram sent whatever the client accepts, 512 to 65,000 octets. Default 65,000
-        /// for this machine and [`Options::own_networks`], 1,232 for others: a source may be
-        /// forged, and its owner is to get no flood.
+        /// Largest UDP answer in octets, whatever the client accepts. It keeps a query with a
+        /// forged source from causing a flood. Default: 65000 for this machine and its networks,
+        /// 1232 for others.
         udp_response_max: Option<u16>
             => key_with("dns_config.udp_response_max", |it| Some(it.integer(512..=65_000)))
                 .reloads(),
         /// The networks of this machine's interfaces.
         own_networks: Vec<Network> => derived().reloads(),
-        /// Apexes below `in-addr.arpa.` or `ip6.arpa.` that own the SOA of the names below them.
+        /// Zones below `in-addr.arpa.` or `ip6.arpa.` that own the SOA record of the reverse names
+        /// in them.
         reverse_zones: Vec<String>
             => key_with("dns_config.reverse_zones", |all| all.list(domain)).reloads(),
         /// EDNS size that herald advertises, 512 to 65,535 octets: only what it receives.

@@ -93,11 +93,11 @@ keys! {
         /// takes a free one: see [`Handle::addresses`].
         listen: Vec<SocketAddr> = vec![SocketAddr::from(([127, 0, 0, 1], 8500))]
             => derived::<Vec<_>>().shown_as("HTTPAddrs", |all| all.iter().map(url).collect()),
-        /// Names, in lower case, that clients may use on a loopback address besides those of this
-        /// machine, and whose web pages may write.
+        /// Host names that clients may use on a loopback address, besides those of this machine.
+        /// Web pages of these hosts may also write.
         allowed_hosts: Vec<String>
             => key_with("http_config.allowed_hosts", |all| all.list(domain)),
-        /// Whether `/ui/` is served.
+        /// Serves the web page at `/ui/`. `ui_config.enabled` is another spelling.
         ui: bool => key("ui").shown("EnableUI"),
         /// Longest request body, in octets; past it 413.
         body_octets_max: usize = 2 * 1024 * 1024,
@@ -117,12 +117,13 @@ keys! {
         write_deadline: Duration = Duration::from_secs(30),
         /// Connections in all; past it 503.
         connections_max: usize = CONNECTIONS_MAX,
-        /// Connections of one client address; past it 429.
+        /// Most HTTP connections of one client address; one more gets 429. 0 leaves only the limit
+        /// on all connections.
         client_connections_max: usize = 200
             => connections("limits.http_max_conns_per_client", CONNECTIONS_MAX)
                 .reloads().shown("HTTPMaxConnsPerClient"),
-        /// Whether Prometheus may read the figures: positive if so. Figures are kept for as long as
-        /// the agent runs, whatever the time.
+        /// Any time above zero lets Prometheus read the metrics. The agent keeps them for as long
+        /// as it runs, whatever the time.
         prometheus_retention: Duration = Duration::from_secs(24 * 3_600)
             => key("telemetry.prometheus_retention_time")
                 .shown_as("Telemetry.PrometheusRetentionTime", time),

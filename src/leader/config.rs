@@ -42,14 +42,15 @@ keys! {
     /// The rules by which a leader gives and takes votes.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Autopilot {
-        /// How long a new server must have kept up before it votes.
+        /// Time for which a new server must keep up with the log before it votes.
         stabilization: Duration = Duration::from_secs(10)
             => key("autopilot.server_stabilization_time")
                 .shown_as("AutopilotServerStabilizationTime", time),
-        /// Whether dead servers lose their votes where that lowers the majority needed.
+        /// Removes dead servers from the voters where that lowers the quorum.
         removes_dead: bool = true
             => key("autopilot.cleanup_dead_servers").shown("AutopilotCleanupDeadServers"),
-        /// Voters that are left by that at least, an odd number.
+        /// Fewest voters that the removal of dead servers leaves. It must be odd; 0 and 1 mean the
+        /// default.
         voters_min: usize = 3
             => key_with("autopilot.min_quorum", quorum).shown("AutopilotMinQuorum"),
     }

@@ -33,19 +33,19 @@ keys! {
         services_max: usize = 65_536,
         /// Most checks.
         checks_max: usize = 262_144,
-        /// Most octets of a check's output.
+        /// Most octets that the agent keeps of a check's output.
         output_octets_max: usize = 4_096
             => integer("check_output_max_size", 1..=1_048_576)
                 .reloads().shown("CheckOutputMaxSize"),
-        /// Networks that checks reach though they are link-local or have metadata services of
-        /// clouds.
+        /// Networks that checks may reach although they are link-local or hold the metadata service
+        /// of a cloud.
         check_allowed_networks: Vec<Network> => key("check_allowed_networks").reloads(),
         /// Longest delay until the catalog learns a new output of a check whose status is the same.
         check_update_interval: Duration = Duration::from_secs(300)
             => key("check_update_interval").reloads().shown_as("CheckUpdateInterval", time),
-        /// Whether checks may start programs.
+        /// Lets checks start programs, also checks that are registered over HTTP.
         enable_script_checks: bool => key("enable_script_checks").reloads(),
-        /// Whether checks from this agent's own files may start programs, where others may not.
+        /// Lets only the checks in this agent's own files start programs.
         enable_local_script_checks: bool => key("enable_local_script_checks").reloads(),
         /// Most runs of checks in flight.
         runs_max: usize = 512,

@@ -20,16 +20,17 @@ keys! {
     /// Where the log is written to, and when a new file begins.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct FileConfig {
-        /// Path to which the time is added, before its extension; a directory stands for
-        /// `herald.log` in it.
+        /// File that gets the log besides standard output. The agent adds the time to its name. A
+        /// directory stands for `herald.log` in it.
         path: PathBuf => key("log_file"),
-        /// Octets after which a new file begins. Default: no bound.
+        /// Size in octets at which a new log file begins; 0 is no bound. Default: `0`.
         octets_max: Option<u64>
             => key_with("log_rotate_bytes", |it| Some(it.integer(0..=i64::MAX).filter(|n| *n > 0))),
-        /// Age at which a new file begins.
+        /// Age at which a new log file begins.
         age_max: Duration = Duration::from_secs(24 * 3_600)
             => key_with("log_rotate_duration", |it| it.get().filter(|age| *age > Duration::ZERO)),
-        /// Older files that are kept; `None` keeps all. The key says 0 for all and -1 for none.
+        /// Number of older log files that are kept. The key says 0 for all and -1 for none.
+        /// Default: `0`.
         older_max: Option<usize>
             => key_with("log_rotate_max_files", |it| match it.integer::<i64>(-1..=1_000_000)? {
                 0 => None,

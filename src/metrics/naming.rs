@@ -12,19 +12,19 @@ keys! {
     /// Names of figures.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Naming {
-        /// What the names of herald's own figures begin with, before a `_`.
+        /// Start of the names of herald's own metrics, before a `_`.
         prefix: String = "herald".to_owned()
             => key_with("telemetry.metrics_prefix", |prefix| {
                 prefix.parse("a prefix as a string", Naming::validate_prefix)
             })
                 .shown("Telemetry.MetricsPrefix"),
-        /// Which figures are shown; of several rules that fit, the longest decides, of equal ones
-        /// the one that hides.
+        /// Rules that show (`+prefix`) or hide (`-prefix`) metrics. The longest matching rule
+        /// decides; of two equal ones, the one that hides.
         rules: Vec<Rule>
             => key_with("telemetry.prefix_filter", |rules| {
                 rules.list(|rule| rule.parse("a rule such as \"-herald.http\"", str::parse))
             }),
-        /// Whether figures that no rule fits are shown.
+        /// Shows the metrics that no rule of `telemetry.prefix_filter` matches.
         otherwise: bool = true => key("telemetry.filter_default").shown("Telemetry.FilterDefault"),
     }
 }

@@ -56,10 +56,10 @@ keys! {
     /// When the log is made shorter. A snapshot is also made after 64 MiB of commands.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Compaction {
-        /// Entries since the last snapshot that call for the next one.
+        /// Number of log entries after which a server makes the next snapshot; 0 means the default.
         entries: u64 = 65_536 => key_with("raft_snapshot_threshold", entry_count),
-        /// Entries that stay in the log behind a snapshot, up to 64 MiB of commands. A follower
-        /// that lags by more gets the snapshot.
+        /// Number of entries that stay in the log behind a snapshot, up to 64 MiB; 0 means the
+        /// default. A follower that lags by more gets the snapshot.
         kept: u64 = 10_240 => key_with("raft_trailing_logs", entry_count),
     }
 }
@@ -79,12 +79,12 @@ keys! {
         peer: Peer = peer,
         /// Directory of the log and of snapshots; `None` keeps both in memory (`-dev`).
         directory: Option<PathBuf> = directory,
-        /// Scales the timers. 1 to 5: heartbeat 100 ms, election 400 to 800 ms; 6 to 10: m/5 of
-        /// that.
+        /// Scales the timers of Raft. 1 to 5 all give a heartbeat of 100 ms and an election after
+        /// 400 to 800 ms. 6 to 10 stretch these times; 10 doubles them.
         multiplier: u8 = 5 => integer("performance.raft_multiplier", 1..=10),
         /// When snapshots are made, and how much of the log stays behind them.
         compaction: Compaction => part(),
-        /// How long a write or a read that needs a leader waits for one.
+        /// Longest time that a request waits for the cluster to have a leader.
         hold: Duration = Duration::from_secs(7)
             => key("performance.rpc_hold_timeout").shown_as("RPCHoldTimeout", time),
         /// Bounds of the queue of commands.

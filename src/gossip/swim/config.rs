@@ -13,12 +13,13 @@ keys! {
         stream_deadline: Duration = Duration::from_secs(10),
         /// Nodes that are asked to ping another.
         indirect_checks: usize = 3,
-        /// Times a broadcast is sent, for each digit of the number of nodes.
+        /// Number of times that the agent sends a broadcast, for each digit of the number of
+        /// members.
         retransmit_multiplier: u32 = 4
             => integer("gossip_lan.retransmit_mult|gossip_wan.retransmit_mult", 1..=100)
                 .shown("Gossip*RetransmitMult"),
-        /// Probe intervals until a suspect is dead, for each digit of the number of nodes. LAN 4,
-        /// WAN 6.
+        /// Number of probe intervals until a suspect member counts as dead, for each digit of the
+        /// number of members.
         suspicion_multiplier: u32 = 4
             => integer("gossip_lan.suspicion_mult|gossip_wan.suspicion_mult", 1..=100)
                 .shown("Gossip*SuspicionMult"),
@@ -26,19 +27,19 @@ keys! {
         suspicion_max_multiplier: u32 = 6,
         /// Time between two push/pulls; zero for none. LAN 30 s, WAN 60 s.
         push_pull_interval: Duration = Duration::from_secs(30),
-        /// Time between two probes. LAN 1 s, WAN 5 s.
+        /// Time between two probes of other members.
         probe_interval: Duration = Duration::from_secs(1)
             => span("gossip_lan.probe_interval|gossip_wan.probe_interval", INTERVALS)
                 .shown_as("Gossip*ProbeInterval", time),
-        /// Time after which others are asked to probe. LAN 500 ms, WAN 3 s.
+        /// Time that the agent waits for the answer to a probe before it asks other members to try.
         probe_timeout: Duration = Duration::from_millis(500)
             => span("gossip_lan.probe_timeout|gossip_wan.probe_timeout", INTERVALS)
                 .shown_as("Gossip*ProbeTimeout", time),
-        /// Time between two rounds of gossip. LAN 200 ms, WAN 500 ms.
+        /// Time between two rounds of gossip.
         gossip_interval: Duration = Duration::from_millis(200)
             => span("gossip_lan.gossip_interval|gossip_wan.gossip_interval", INTERVALS)
                 .shown_as("Gossip*GossipInterval", time),
-        /// Nodes that each round goes to.
+        /// Number of members that each round of gossip goes to.
         gossip_nodes: usize = 3
             => integer("gossip_lan.gossip_nodes|gossip_wan.gossip_nodes", 1..=1_000)
                 .shown("Gossip*GossipNodes"),

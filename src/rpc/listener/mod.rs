@@ -58,12 +58,13 @@ keys! {
         bind: SocketAddr = bind,
         /// Connections in all.
         connections_max: usize = CONNECTIONS_MAX,
-        /// Connections of one address. Many agents may stand behind one, as containers of a host
-        /// do; Consul's bound of 100 keeps the others out for good.
+        /// Most connections that one address may have to the server port; 0 leaves only the limit
+        /// on all connections. Many agents may share an address, as the containers of a host do.
         connections_of_client_max: usize = 1_000
             => connections("limits.rpc_max_conns_per_client", CONNECTIONS_MAX)
                 .reloads().shown("RPCMaxConnsPerClient"),
-        /// Longest wait for the first octet, and for TLS.
+        /// Longest time that a server waits for the first octet of a connection, and for its TLS
+        /// handshake.
         handshake_timeout: Duration = Duration::from_secs(5)
             => span("limits.rpc_handshake_timeout", Duration::from_millis(1)..=Duration::MAX)
                 .shown_as("RPCHandshakeTimeout", time),

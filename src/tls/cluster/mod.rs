@@ -27,21 +27,21 @@ keys! {
     /// The TLS settings of port 8300.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct TlsConfig {
-        /// PEM file of the certificate and its chain. Default: none, and no TLS on incoming
+        /// PEM file of the agent's certificate and its chain. A server without one takes no TLS
         /// connections.
         cert_file: Option<PathBuf> => setting("cert_file").shown_as("CertFile", path),
-        /// PEM file of its key.
+        /// PEM file of the private key for `cert_file`.
         key_file: Option<PathBuf> => setting("key_file").shown_as("KeyFile", |_| "hidden".into()),
         /// PEM file of the authorities that peers' certificates must come from.
         ca_file: Option<PathBuf> => setting("ca_file").shown_as("CAFile", path),
-        /// Directory of such files; not read where there is a `ca_file`.
+        /// Directory of PEM files of authorities. `ca_file` wins over it.
         ca_path: Option<PathBuf> => setting("ca_path").shown_as("CAPath", path),
-        /// Whether clients must show a certificate.
+        /// Makes a server demand TLS and a certificate on the server port.
         verify_incoming: bool => verify_incoming().shown("VerifyIncoming"),
-        /// Whether connections to servers use TLS and check their certificate.
+        /// Uses TLS for connections to servers, and verifies their certificates.
         verify_outgoing: bool => setting("verify_outgoing"),
-        /// Whether that certificate must name `server.<datacenter>.<domain>`. Asks for
-        /// `verify_outgoing` too.
+        /// Demands that the certificate of a server names `server.<datacenter>.<domain>`. It
+        /// implies `verify_outgoing`.
         verify_server_hostname: bool
             => setting("verify_server_hostname").shown("VerifyServerHostname"),
     }
