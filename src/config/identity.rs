@@ -33,7 +33,8 @@ keys! {
         /// `bind_addr`.
         wan_bind: Option<IpAddr> => key("serf_wan"),
         /// Address at which other agents reach this one, or a template. Default: `bind_addr`; if
-        /// that means all addresses, one of this machine.
+        /// that means all addresses, the machine's
+        /// only private IPv4 address.
         advertise: Option<IpAddr> => key("advertise_addr"),
         /// Address at which other datacenters reach this agent, or a template. Default:
         /// `advertise_addr`.

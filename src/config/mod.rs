@@ -245,4 +245,6 @@ impl Config {
 }
 
 #[cfg(test)]
+pub(crate) mod reference;
+#[cfg(test)]
 mod tests;

@@ -305,6 +305,8 @@ impl Fields<'_> {
 
     /// Takes a field that is never suggested for a misspelt key. Of several in a body the last counts.
     pub(crate) fn remove(&mut self, name: &'static str) -> Option<Field<'_>> {
+        #[cfg(test)]
+        super::shape::note(&self.left, name);
         let (report, mut found) = (self.report, None::<Entry>);
         let is_file = report.dialect == Dialect::File;
         let alias = self.aliases.iter().find(|(known, _)| *known == name);
@@ -335,6 +337,8 @@ impl Fields<'_> {
 
     /// Has the key `other` count as `name`.
     pub(crate) fn alias(&mut self, other: &'static str, name: &'static str) {
+        #[cfg(test)]
+        super::shape::note(&self.left, other);
         self.known.push(other);
         self.aliases.push((name, other));
     }
@@ -395,7 +399,7 @@ fn spells(key: &str, name: &str, dialect: Dialect) -> bool {
 }
 
 /// Spells a name of the HTTP API as files do: `TLSSkipVerify` becomes `tls_skip_verify`.
-fn snake_case(name: &str) -> String {
+pub(crate) fn snake_case(name: &str) -> String {
     let mut key = String::new();
     for (at, letter) in name.char_indices() {
         let (before, after) = (&name[..at], &name[at + 1..]);

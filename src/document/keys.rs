@@ -31,23 +31,29 @@ use crate::types::duration;
 ///
 /// A field without `=` starts as the default of its type, and `=>` gives its [`Key`]. The struct gets
 /// `Default`; or a constructor if `fn new(…);` follows it, whose arguments the defaults may use.
+///
+/// The doc comment of a key is its text in `docs/configuration.md`. It ends with `Default: ….` where the
+/// field's first value is not what an operator would write.
 macro_rules! keys {
     (
         $(#[$attribute:meta])*
         $visible:vis struct $name:ident {
-            $($(#[$doc:meta])* $field:ident: $kind:ty $(= $default:expr)? $(=> $key:expr)?,)*
+            $($(#[doc = $doc:literal])* $field:ident: $kind:ty $(= $default:expr)? $(=> $key:expr)?,)*
         }
         $($constructor:tt)*
     ) => {
         $(#[$attribute])*
         $visible struct $name {$(
-            $(#[$doc])*
+            $(#[doc = $doc])*
             $(#[doc = concat!("\n\nDefault: `", stringify!($default), "`.")])?
             $(#[doc = concat!("\n\nConfigured by `", stringify!($key), "`.")])?
             $visible $field: $kind,
         )*}
         keys!(@new $name { $($field: keys!(@default $kind $(= $default)?),)* } $($constructor)*);
-        keys!(@keys $name $($($field: $kind => $key,)?)*);
+        keys!(@documented $name $($field: $kind, [$($doc),*] $(=> $key)?,)*);
+    };
+    (@documented $name:ident $($field:ident: $kind:ty, $doc:tt $(=> $key:expr)?,)*) => {
+        keys!(@keys $name $($($field: $kind, $doc => $key,)?)*);
     };
     (@default $kind:ty) => { <$kind>::default() };
     (@default $kind:ty = $default:expr) => { $default };
@@ -62,7 +68,7 @@ macro_rules! keys {
             $visible fn new $arguments -> Self { Self $fields }
         }
     };
-    (@keys $name:ident $($field:ident: $kind:ty => $key:expr,)*) => {
+    (@keys $name:ident $($field:ident: $kind:ty, $doc:tt => $key:expr,)*) => {
         const _: () = {
             use $crate::document::keys::*;
 
@@ -84,6 +90,11 @@ macro_rules! keys {
                 fn show(&self, shown: &mut serde_json::Value) {
                     $((KeyOf::$field().show)(&self.$field, shown);)*
                 }
+
+                #[cfg(test)]
+                fn describe(&self) -> Vec<Description> {
+                    [$(KeyOf::$field().describe(&$doc, &self.$field)),*].concat()
+                }
             }
         };
     };
@@ -100,6 +111,21 @@ pub(crate) trait Keys: Sized + 'static {
 
     /// Adds the fields that `/v1/agent/self` shows. Secrets are never among them.
     fn show(&self, shown: &mut Json);
+
+    /// Describes the keys for the reference, with the present values as their defaults.
+    #[cfg(test)]
+    fn describe(&self) -> Vec<Description>;
+}
+
+/// The declaration of a key, as the reference needs it.
+#[cfg(test)]
+#[derive(Clone)]
+pub(crate) struct Description {
+    pub(crate) names: &'static str,
+    pub(crate) doc: String,
+    /// The field's value as `Debug` writes it.
+    pub(crate) value: String,
+    pub(crate) reloads: bool,
 }
 
 /// Sets the values that were read. It runs later, since defaults may depend on other keys.
@@ -134,6 +160,8 @@ pub(crate) struct Key<T> {
     pub(crate) reader: Reader<T>,
     pub(crate) reload: fn(&mut T, &T),
     pub(crate) show: Presenter<T>,
+    #[cfg(test)]
+    describe_part: fn(&T) -> Vec<Description>,
 }
 
 impl<T: 'static> Key<T> {
@@ -180,6 +208,23 @@ impl<T: 'static> Key<T> {
         source.reloaded.extend(names.filter(|_| self.reloads));
         (self.reader)(source)
     }
+
+    /// Describes this key, or the keys of this part.
+    #[cfg(test)]
+    pub(crate) fn describe(self, doc: &[&str], value: &T) -> Vec<Description>
+    where
+        T: std::fmt::Debug,
+    {
+        if self.names.is_empty() {
+            return (self.describe_part)(value);
+        }
+        vec![Description {
+            names: self.names,
+            doc: doc.concat(),
+            value: format!("{value:?}"),
+            reloads: self.reloads,
+        }]
+    }
 }
 
 fn setter<T: 'static>(given: Option<T>) -> Setter<T> {
@@ -194,6 +239,8 @@ pub(crate) fn derived<T: 'static>() -> Key<T> {
         reader: Box::new(|_| setter(None)),
         reload: |_, _| {},
         show: Box::new(|_, _| {}),
+        #[cfg(test)]
+        describe_part: |_| Vec::new(),
     }
 }
 
@@ -203,6 +250,8 @@ pub(crate) fn part<T: Keys>() -> Key<T> {
         reader: Box::new(T::read),
         reload: T::reload,
         show: Box::new(T::show),
+        #[cfg(test)]
+        describe_part: T::describe,
         ..derived()
     }
 }
@@ -283,6 +332,11 @@ impl<T: Keys> Keys for Option<T> {
         if let Some(part) = self {
             part.show(shown);
         }
+    }
+
+    #[cfg(test)]
+    fn describe(&self) -> Vec<Description> {
+        self.iter().flat_map(T::describe).collect()
     }
 }
 

@@ -4,6 +4,7 @@
 //! - `fields` takes values out of a tree, and notes each mistake as a [`Problem`].
 //! - `values` reads the common types.
 //! - `keys` lets each part declare its configuration keys on its own settings.
+//! - `shape` and `page` exist only in tests, where they help to generate the references in `docs/`.
 //!
 //! **Invariant**: [`read`] gives a value only if the document had no mistake.
 
@@ -21,5 +22,12 @@ pub(crate) use problem::{cut, nearest, shown};
 pub(crate) use tree::{DEPTH_MAX, Entry, Node, Place, Value};
 pub(crate) use values::{domain, from_field, headers};
 
+#[cfg(test)]
+pub(crate) use fields::snake_case;
+
+#[cfg(test)]
+pub(crate) mod page;
+#[cfg(test)]
+pub(crate) mod shape;
 #[cfg(test)]
 mod tests;

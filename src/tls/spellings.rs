@@ -20,7 +20,7 @@ pub(super) fn setting<T: FromField + PartialEq + 'static>(name: &'static str) ->
 
 /// Declares `verify_incoming`, which either of two keys at the top asks for.
 pub(super) fn verify_incoming() -> Key<bool> {
-    Key::new("verify_incoming", |source| {
+    Key::new("verify_incoming|verify_incoming_rpc", |source| {
         let rpc_only: Option<bool> = source.fields.get("verify_incoming_rpc");
         let top = rpc_only.max(source.fields.get("verify_incoming"));
         from_sections(source.fields, "verify_incoming", top)

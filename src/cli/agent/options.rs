@@ -242,3 +242,13 @@ pub(super) fn settings(matches: &ArgMatches) -> Result<Vec<Setting>> {
 pub(super) fn setting(flag: &'static str, key: &'static str, value: SettingValue) -> Setting {
     Setting { flag, key, value }
 }
+
+#[cfg(test)]
+mod tests {
+    /// This test stands here because `config` does not know the flags.
+    #[test]
+    fn the_configuration_reference_is_current() {
+        let flags = super::FLAGS.iter().map(|flag| (flag.key, flag.name));
+        crate::config::reference::assert_current(&flags.collect());
+    }
+}

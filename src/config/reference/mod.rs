@@ -1,0 +1,161 @@
+//! Generates the tables of `docs/configuration.md`.
+//!
+//! The reader of configurations reveals which keys it takes, with their ranges. The `keys!` blocks give
+//! meaning, default and reload.
+
+mod definitions;
+
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+
+use itertools::Itertools as _;
+
+use super::identity::{Host, Identity};
+use super::{Config, assemble};
+use crate::document::keys::{Description, Keys as _};
+use crate::document::page::{assert_parts, table};
+use crate::document::shape::Shape;
+use crate::document::snake_case;
+use crate::log::FileConfig;
+use crate::types::duration::{self, Span};
+
+/// Shapes by the path of their key, such as `ports.dns`.
+type Shapes = BTreeMap<String, Shape>;
+/// Flags by the key that they stand for.
+type FlagNames = BTreeMap<&'static str, &'static str>;
+
+/// Fails unless the page is current and names every key that the agent takes.
+pub(crate) fn assert_current(flags: &FlagNames) {
+    let keys = flatten("", &Shape::of(|node| assemble::read(&node)));
+    let (service, check) = (&keys["service"], &keys["check"]);
+    let parts = [
+        ("keys", key_tables(&keys, flags)),
+        (
+            "service",
+            definitions::fields(service, definitions::SERVICE),
+        ),
+        ("check", definitions::fields(check, definitions::CHECK)),
+        ("refused", names(&keys, &Shape::Unsupported)),
+        ("ignored", names(&keys, &Shape::Any)),
+    ];
+    let page = assert_parts("configuration.md", &parts);
+    for key in keys.keys() {
+        assert!(page.contains(&format!("`{key}`")), "the page lacks {key}");
+    }
+}
+
+/// Lists the keys of an object and of the objects in it, each after `prefix`.
+fn flatten(prefix: &str, shape: &Shape) -> Shapes {
+    let Shape::Object(fields) = shape else {
+        return [(prefix.trim_end_matches('.').to_owned(), shape.clone())].into();
+    };
+    let below = fields.iter().flat_map(|(name, shape)| {
+        let name = snake_case(name);
+        flatten(&format!("{prefix}{name}."), shape)
+    });
+    below.collect()
+}
+
+/// Names the keys that have the shape `wanted`.
+fn names(keys: &Shapes, wanted: &Shape) -> String {
+    let found = keys.iter().filter(|(_, shape)| *shape == wanted);
+    found.map(|(key, _)| format!("`{key}`")).join(",\n")
+}
+
+/// Describes the keys of an agent that has all parts, each at its defaults.
+fn descriptions() -> Vec<Description> {
+    let host = Host {
+        node: "node".parse().ok(),
+        bind: Ipv4Addr::LOCALHOST.into(),
+        ..Host::default()
+    };
+    let identity = host.identity(true).unwrap();
+    let server = Identity {
+        server: true,
+        ..identity.clone()
+    };
+    let config = Config {
+        identity,
+        ..Config::new(&host, &server)
+    };
+    let (host, log) = (Host::default(), FileConfig::default());
+    [host.describe(), log.describe(), config.describe()].concat()
+}
+
+/// Writes a table for the keys at the top, and one for each section.
+fn key_tables(keys: &Shapes, flags: &FlagNames) -> String {
+    let mut sections = BTreeMap::<_, Vec<_>>::new();
+    for (names, found) in descriptions().into_iter().into_group_map_by(|it| it.names) {
+        let names = names.split('|').collect_vec();
+        // Both pools describe a key `lan|wan`, and each gets its own name. Other keys keep all names.
+        for (names, key) in names.chunks(names.len() / found.len()).zip(&found) {
+            let section = names[0].split_once('.').map(|(section, _)| section);
+            let rows = sections.entry(section).or_default();
+            rows.push(row(names, key, keys, flags));
+        }
+    }
+    let mut tables = sections.into_iter().map(|(section, rows)| {
+        let title = section.map_or("At the top".to_owned(), |name| format!("In `{name}`"));
+        let heads = ["key", "meaning", "value", "default", "change takes"];
+        let rows = rows
+            .into_iter()
+            .sorted_by_key(|row| row[0].replace('`', " "));
+        format!("### {title}\n\n{}", table(heads, rows))
+    });
+    tables.join("\n")
+}
+
+fn row(names: &[&str], key: &Description, keys: &Shapes, flags: &FlagNames) -> [String; 5] {
+    let name = names[0];
+    assert!(!key.doc.is_empty(), "{name} has no doc comment");
+    assert!(!key.doc.contains("[`"), "{name} has a link to Rust code");
+    let is_spelling = |path: &&str| path.starts_with("tls.") && path.ends_with(&format!(".{name}"));
+    let spellings = keys.keys().map(String::as_str).filter(is_spelling);
+    let spellings = names.iter().copied().chain(spellings);
+    let flag = flags.get(name).map(|flag| format!("flag `-{flag}`"));
+    let mut all = spellings.map(|name| format!("`{name}`")).chain(flag);
+    let values = values(&keys[name]);
+    let (meaning, default) = match key.doc.split_once(" Default: ") {
+        Some((meaning, default)) => (meaning, default.trim_end_matches('.').to_owned()),
+        None => (&*key.doc, default(&key.value, &values)),
+    };
+    let change = if key.reloads { "reload" } else { "restart" };
+    [
+        all.join("<br>"),
+        meaning.into(),
+        values,
+        default,
+        change.into(),
+    ]
+}
+
+/// Says in words which values a key takes.
+fn values(shape: &Shape) -> String {
+    match shape {
+        Shape::Scalar(kind) => kind
+            .replace(" as a string", "")
+            .replace(&format!(" from {} to {}", i64::MIN, i64::MAX), "")
+            .replace(&format!(" to {}", i64::MAX), " up"),
+        Shape::List(item) => format!("a list, each {}", values(item)),
+        Shape::Map(value) => format!("a map, each value {}", values(value)),
+        Shape::Object(_) => "an object".to_owned(),
+        Shape::Any | Shape::Unsupported => "any".to_owned(),
+    }
+}
+
+/// Turns the `Debug` text of a field into what an operator would write.
+fn default(debug: &str, values: &str) -> String {
+    // `Some(8500)` is 8500, and `Datacenter("dc1")` is dc1.
+    let inner = debug.rsplit('(').next().unwrap_or(debug);
+    let bare = inner.trim_matches(['"', '[', ']', '{', '}', ')']);
+    let text = match duration::parse(bare) {
+        _ if bare.is_empty() || bare == "None" => return "none".to_owned(),
+        Ok(Span::Forward(time)) if values.starts_with("a duration") => {
+            let text = duration::format(time);
+            text.replace("m0s", "m").replace("h0m", "h")
+        }
+        Ok(Span::Forward(time)) => time.as_secs().to_string(),
+        _ => bare.to_lowercase(),
+    };
+    format!("`{text}`")
+}
