@@ -245,3 +245,6 @@ fn block_on<T>(future: impl Future<Output = T>) -> std::io::Result<T> {
         .build()?;
     Ok(runtime.block_on(future))
 }
+
+#[cfg(test)]
+mod reference;

@@ -1,0 +1,130 @@
+//! Generates the tables of `docs/cli.md` from the definitions that the commands parse with.
+
+use clap::{Arg, Args};
+use itertools::Itertools as _;
+use regex::Regex;
+
+use super::connection::{Connection, ServerRead};
+use super::environment::ADDRESS_FILE;
+use super::flags::is_boolean;
+use super::{COMMANDS, Command, Definition};
+use crate::document::page::{assert_parts, sources, table};
+
+/// A flag or argument as people type it, and its help.
+type Row = [String; 2];
+
+/// A command that no further one follows.
+struct Leaf {
+    name: String,
+    about: &'static str,
+    definition: clap::Command,
+}
+
+#[test]
+fn the_command_line_reference_is_current() {
+    let leaves = leaves("herald", &COMMANDS);
+    let common = [
+        common::<Connection>("connection"),
+        common::<ServerRead>("read"),
+    ];
+    let overview = leaves.iter().map(|Leaf { name, about, .. }| {
+        let link = format!("[`{name}`](#{})", name.replace(' ', "-"));
+        [link, (*about).to_owned()]
+    });
+    let mut sections = leaves.iter().map(|leaf| section(leaf, &common));
+    let mut parts = vec![
+        ("overview", table(["command", "purpose"], overview)),
+        ("commands", sections.join("\n")),
+        ("variables", variables(&leaves)),
+    ];
+    parts.extend(common.map(|(name, rows)| (name, table(["flag", "meaning"], rows))));
+    let page = assert_parts("cli.md", &parts);
+
+    // Variables without a flag are described by hand, so the page could miss one.
+    let reads = Regex::new(r#"\b(?:variable|value|switch|path)\([^"()]*"([A-Z_]+)""#).unwrap();
+    let code = [sources("cli"), sources("cli/agent")].concat().concat();
+    let names = reads.captures_iter(&code).map(|it| it.extract::<1>().1[0]);
+    for name in names.chain([ADDRESS_FILE]) {
+        assert!(page.contains(&format!("_{name}`")), "the page lacks {name}");
+    }
+}
+
+fn leaves(above: &str, commands: &[Command]) -> Vec<Leaf> {
+    let below = commands.iter().flat_map(|command| {
+        let name = format!("{above} {}", command.name);
+        match command.definition {
+            Definition::Below(commands) => leaves(&name, commands),
+            Definition::Flags(definition) => vec![Leaf {
+                name,
+                about: command.about,
+                definition: definition(),
+            }],
+        }
+    });
+    below.collect()
+}
+
+/// Lists a group of flags that the page tells once.
+fn common<T: Args>(name: &'static str) -> (&'static str, Vec<Row>) {
+    (name, rows(&T::augment_args(clap::Command::new(name))))
+}
+
+fn section(leaf: &Leaf, common: &[(&str, Vec<Row>)]) -> String {
+    let (name, command) = (&leaf.name, &leaf.definition);
+    let about = command.get_long_about().or(command.get_about());
+    let about = about.map_or(leaf.about.to_owned(), ToString::to_string);
+    let mut paragraphs = vec![format!("### {name}\n"), sentence(&about) + "\n"];
+    let mut own = rows(command);
+    let mut links = Vec::new();
+    for (group, rows) in common {
+        if rows.iter().all(|row| own.contains(row)) {
+            own.retain(|row| !rows.contains(row));
+            links.push(format!("the [{group} flags](#{group}-flags)"));
+        }
+    }
+    if !own.is_empty() {
+        paragraphs.push(table(["flag or argument", "meaning"], own));
+    }
+    if !links.is_empty() {
+        paragraphs.push(format!("It takes {}.\n", links.join(" and ")));
+    }
+    paragraphs.join("\n")
+}
+
+fn rows(command: &clap::Command) -> Vec<Row> {
+    let shown = command.get_arguments().filter(|it| !it.is_hide_set());
+    let sorted = shown.sorted_by_key(|argument| argument.get_long());
+    sorted.map(|it| [usage(it), sentence(&help(it))]).collect()
+}
+
+fn usage(argument: &Arg) -> String {
+    let named = argument.get_value_names().and_then(<[_]>::first);
+    let value = named.map_or(argument.get_id().as_str(), |name| name.as_str());
+    let value = value.to_lowercase();
+    match argument.get_long() {
+        Some(flag) if is_boolean(argument) => format!("`-{flag}`"),
+        Some(flag) => format!("`-{flag} <{value}>`"),
+        None => format!("`<{value}>`"),
+    }
+}
+
+fn help(argument: &Arg) -> String {
+    let help = argument.get_long_help().or(argument.get_help());
+    help.map(ToString::to_string).unwrap_or_default()
+}
+
+/// Puts back the full stop that clap takes away.
+fn sentence(text: &str) -> String {
+    format!("{}.", text.trim_end_matches('.'))
+}
+
+/// Lists the variables that the help of a flag names.
+fn variables(leaves: &[Leaf]) -> String {
+    let variable = Regex::new(r"`HERALD_\w+`").unwrap();
+    let arguments = leaves.iter().flat_map(|it| it.definition.get_arguments());
+    let rows = arguments.filter_map(|argument| {
+        let name = variable.find(&help(argument))?.as_str().to_owned();
+        Some([name, format!("`-{}`", argument.get_long()?)])
+    });
+    table(["variable", "flag"], rows.sorted().dedup())
+}
