@@ -81,7 +81,9 @@ struct ItselfConfig<'a> {
     version: &'static str,
 }
 
-/// `GET /v1/agent/self`: the agent's configuration, member entry, figures and metadata.
+/// `GET /v1/agent/self`: Shows the agent's configuration, member entry, statistics and metadata.
+///
+/// Answer: object.
 async fn itself(State(app): State<Shared>) -> Response {
     let description = app.control.description();
     let members = app.control.members(false);
@@ -130,7 +132,9 @@ fn counts(app: &Shared) -> [(&'static str, usize); 4] {
     ]
 }
 
-/// `GET /v1/agent/services[?filter=]`: services registered at this agent, by id.
+/// `GET /v1/agent/services?filter`: Lists the services of this agent by id.
+///
+/// Answer: map of `AgentService`.
 async fn services(State(app): State<Shared>, query: Query) -> Result<Response, ApiError> {
     let filter = filter_of(&query, RowKind::Service)?;
     let state = app.local.state();
@@ -146,7 +150,9 @@ async fn services(State(app): State<Shared>, query: Query) -> Result<Response, A
     .await
 }
 
-/// `GET /v1/agent/checks[?filter=]`: checks registered at this agent, by id.
+/// `GET /v1/agent/checks?filter`: Lists the checks of this agent by id.
+///
+/// Answer: map of object.
 async fn checks(State(app): State<Shared>, query: Query) -> Result<Response, ApiError> {
     let filter = filter_of(&query, RowKind::Check)?;
     let (local, state) = (app.local.clone(), app.local.state());
@@ -182,8 +188,15 @@ async fn in_turn_if_costly(
     Ok(write(filter.as_ref()))
 }
 
-/// `GET /v1/agent/service/:id[?hash=&wait=]`: one service with the hash of its content; with a hash
-/// it waits until the content has another one.
+/// `GET /v1/agent/service/:id?wait`: Shows one service of this agent.
+///
+/// - `hash`: Makes the request wait until the service has another hash than this one.
+/// - `X-Consul-ContentHash`: Hash of the service as it is shown.
+///
+/// Answer: `AgentService`.
+///
+/// # Errors
+/// 404: the agent has no such service.
 async fn service(
     State(app): State<Shared>,
     context: RequestContext,
@@ -233,7 +246,15 @@ fn content_hash(shown: &AgentService<'_>) -> Result<String, ApiError> {
     Ok(format!("{hash:016x}"))
 }
 
-/// `PUT /v1/agent/service/register[?replace-existing-checks]`.
+/// `PUT /v1/agent/service/register`: Registers a service and its checks at this agent.
+///
+/// - `replace-existing-checks`: Removes the checks of the service that the body lacks.
+///
+/// Body: `ServiceBody`.
+///
+/// # Errors
+/// 400: the definition is invalid. 429: the agent has too many services or checks, or is busy. 500:
+/// script checks are off, or the disk failed.
 async fn register_service(
     State(app): State<Shared>,
     caller: Caller,
@@ -261,7 +282,10 @@ async fn put_service(
     Ok(StatusCode::OK)
 }
 
-/// `PUT /v1/agent/service/deregister/:id`.
+/// `PUT /v1/agent/service/deregister/:id`: Removes a service and its checks from this agent.
+///
+/// # Errors
+/// 404: the agent has no such service.
 async fn deregister_service(
     State(app): State<Shared>,
     Tail(id): Tail,
@@ -274,7 +298,7 @@ async fn deregister_service(
     Ok(StatusCode::OK)
 }
 
-/// `PUT /v1/agent/reload`.
+/// `PUT /v1/agent/reload`: Makes the agent read its configuration again.
 ///
 /// # Errors
 /// 500: the configuration is refused, and nothing changed.
@@ -285,7 +309,13 @@ async fn reload(State(app): State<Shared>) -> Result<StatusCode, ApiError> {
     }
 }
 
-/// `PUT /v1/agent/check/register`.
+/// `PUT /v1/agent/check/register`: Registers a check at this agent.
+///
+/// Body: `CheckBody`.
+///
+/// # Errors
+/// 400: the definition is invalid, or names an unknown service. 429: the agent has too many checks,
+/// or is busy. 500: script checks are off, or the disk failed.
 async fn register_check(
     State(app): State<Shared>,
     caller: Caller,
@@ -303,7 +333,10 @@ async fn put_check(app: &Shared, body: CheckBody) -> Result<StatusCode, ApiError
     Ok(StatusCode::OK)
 }
 
-/// `PUT /v1/agent/check/deregister/:id`.
+/// `PUT /v1/agent/check/deregister/:id`: Removes a check from this agent.
+///
+/// # Errors
+/// 404: the agent has no such check.
 async fn deregister_check(
     State(app): State<Shared>,
     Tail(id): Tail,

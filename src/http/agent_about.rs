@@ -16,7 +16,9 @@ pub(crate) fn routes(routes: Routes) -> Routes {
         .read("/v1/agent/version", version)
 }
 
-/// `GET /v1/agent/host`: memory, processors, system and disk of the agent's machine.
+/// `GET /v1/agent/host`: Shows memory, processors, system and disk of the agent's machine.
+///
+/// Answer: object.
 ///
 /// # Errors
 /// 500: the agent stops.
@@ -39,7 +41,9 @@ struct Program<'a> {
     fips: &'static str,
 }
 
-/// `GET /v1/agent/version`.
+/// `GET /v1/agent/version`: Shows version, revision and build date of the program.
+///
+/// Answer: object.
 async fn version(State(app): State<Shared>) -> Response {
     let description = app.control.description();
     let shown = Program {

@@ -52,8 +52,17 @@ impl<'a> ServiceHealth<'a> {
     }
 }
 
-/// `GET /v1/agent/health/service/id/:id`: 200 passing, 429 warning, 503 critical or in
-/// maintenance, 404 unknown. `?format=text` answers one word.
+/// `GET /v1/agent/health/service/id/:id`: Tells the health of one instance at this agent by the
+/// HTTP status.
+///
+/// - `format`: `text` answers with the status as one word.
+/// - `X-Consul-Reason`: The status, or why there is none.
+///
+/// Answer: object.
+///
+/// # Errors
+/// 404: the agent has no such service. 429: the status is warning. 503: the status is critical, or
+/// the service is in maintenance. These answers have the same body as 200.
 async fn by_id(
     State(app): State<Shared>,
     query: Query,
@@ -81,8 +90,17 @@ async fn by_id(
     Ok(answer(status(health), word, text, shown))
 }
 
-/// `GET /v1/agent/health/service/name/:name`: the instances of a service, with the status of the
-/// worst of them.
+/// `GET /v1/agent/health/service/name/:name`: Tells the worst health of a service's instances at
+/// this agent by the HTTP status.
+///
+/// - `format`: `text` answers with the status as one word.
+/// - `X-Consul-Reason`: The status, or why there is none.
+///
+/// Answer: list of object.
+///
+/// # Errors
+/// 404: the agent has no such service. 429: the status is warning. 503: the status is critical, or
+/// the service is in maintenance. These answers have the same body as 200.
 async fn by_name(
     State(app): State<Shared>,
     query: Query,

@@ -27,7 +27,13 @@ pub(crate) fn routes(routes: Routes) -> Routes {
         .write_below("/v1/agent/service/drain/", drain)
 }
 
-/// `PUT /v1/agent/maintenance?enable=&reason=`.
+/// `PUT /v1/agent/maintenance`: Begins or ends the maintenance of this node.
+///
+/// - `enable` (required): `true` begins the maintenance, `false` ends it.
+/// - `reason`: Text for the notes of the maintenance check.
+///
+/// # Errors
+/// 400: `enable` is missing or invalid.
 async fn node_maintenance(State(app): State<Shared>, query: Query) -> Result<StatusCode, ApiError> {
     match app.local.node_maintenance(reason(&query)?).await {
         Ok(()) => Ok(StatusCode::OK),
@@ -35,7 +41,13 @@ async fn node_maintenance(State(app): State<Shared>, query: Query) -> Result<Sta
     }
 }
 
-/// `PUT /v1/agent/service/maintenance/:id?enable=&reason=`.
+/// `PUT /v1/agent/service/maintenance/:id`: Begins or ends the maintenance of a service.
+///
+/// - `enable` (required): `true` begins the maintenance, `false` ends it.
+/// - `reason`: Text for the notes of the maintenance check.
+///
+/// # Errors
+/// 400: `enable` is missing or invalid. 404: the agent has no such service.
 async fn service_maintenance(
     State(app): State<Shared>,
     query: Query,
@@ -46,9 +58,17 @@ async fn service_maintenance(
     Ok(StatusCode::OK)
 }
 
-/// `PUT /v1/agent/service/drain/:id?enable=[&wait=]`: begins or ends a drain, and waits for the servers.
+/// `PUT /v1/agent/service/drain/:id`: Begins or ends a drain, and waits for the servers.
 ///
 /// The change stands also where servers do not confirm it in time.
+///
+/// - `enable` (required): `true` begins the drain, `false` ends it.
+/// - `wait`: Longest time to wait for the servers, such as `30s`.
+///
+/// Answer: object.
+///
+/// # Errors
+/// 400: `enable` is missing or invalid, or `wait` is too long. 404: the agent has no such service.
 async fn drain(
     State(app): State<Shared>,
     context: RequestContext,

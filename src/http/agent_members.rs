@@ -25,11 +25,16 @@ pub(crate) fn routes(routes: Routes) -> Routes {
         .write_below("/v1/agent/force-leave/", force_leave)
 }
 
-/// `GET /v1/agent/members[?wan=1][&segment=]`: the members of the LAN pool, or of the WAN pool;
-/// `null` where there is no WAN pool.
+/// `GET /v1/agent/members?wan`: Lists the members of a gossip pool.
+///
+/// An agent without a WAN pool answers `null` for it.
+///
+/// - `segment`: Network segment; only `_all` is accepted.
+///
+/// Answer: optional list of object.
 ///
 /// # Errors
-/// 400: a segment other than the one that there is.
+/// 400: the request names a segment.
 async fn members(State(app): State<Shared>, query: Query) -> Result<Response, ApiError> {
     if let Some(segment) = query.get_filled("segment")
         && segment != "_all"
@@ -46,10 +51,11 @@ async fn members(State(app): State<Shared>, query: Query) -> Result<Response, Ap
     Ok(Json(shown).into_response())
 }
 
-/// `PUT /v1/agent/join/:address[?wan=1]`: joins the pool of the agent at that address.
+/// `PUT /v1/agent/join/:address?wan`: Joins the pool of the agent at an address.
 ///
 /// # Errors
-/// 400: no address. 500: it was not reached, or one of both sides refuses; nothing changed.
+/// 400: the address is missing. 500: the other agent was not reached, or one side refuses; nothing
+/// changed.
 async fn join(
     State(app): State<Shared>,
     query: Query,
@@ -83,10 +89,10 @@ fn not_joined(failed: &[(Target, JoinFailure)]) -> ApiError {
     ApiError::internal(several(&lines))
 }
 
-/// `PUT /v1/agent/leave`: leaves the pools, tells their members, and ends the agent.
+/// `PUT /v1/agent/leave`: Makes the agent leave its pools and stop.
 ///
 /// # Errors
-/// 500: it could not leave; the agent runs on.
+/// 500: the agent could not leave, and runs on.
 async fn leave(State(app): State<Shared>) -> Result<StatusCode, ApiError> {
     match app.control.leave().await {
         Ok(()) => Ok(StatusCode::OK),
@@ -94,8 +100,11 @@ async fn leave(State(app): State<Shared>) -> Result<StatusCode, ApiError> {
     }
 }
 
-/// `PUT /v1/agent/force-leave/:node[?prune]`: declares that a failed member has left, in the LAN
-/// pool and, where the agent is in it, under its full name in the WAN pool.
+/// `PUT /v1/agent/force-leave/:node`: Declares that a failed member has left.
+///
+/// A server declares it in the WAN pool too.
+///
+/// - `prune`: Also removes the member from the list.
 ///
 /// # Errors
 /// 500: no such member, or the agent stops; nothing changed.

@@ -32,10 +32,14 @@ pub(crate) fn routes(routes: Routes) -> Routes {
     routes.read("/v1/agent/metrics", metrics)
 }
 
-/// `GET /v1/agent/metrics[?format=prometheus]`.
+/// `GET /v1/agent/metrics`: Shows the agent's metrics.
+///
+/// - `format`: `prometheus` answers with text for Prometheus instead of JSON.
+///
+/// Answer: object.
 ///
 /// # Errors
-/// 400: another format. 415: Prometheus is off (`telemetry.prometheus_retention_time` of 0).
+/// 400: the format is unknown. 415: Prometheus is off (`telemetry.prometheus_retention_time` of 0).
 async fn metrics(
     State(app): State<Shared>,
     query: Query,

@@ -31,11 +31,18 @@ pub(crate) fn routes(routes: Routes) -> Routes {
     routes.read("/v1/agent/monitor", monitor)
 }
 
-/// `GET /v1/agent/monitor[?loglevel=][&logjson]`: ends when the client goes or the agent stops. A
-/// client that reads too slowly misses lines and is told how many.
+/// `GET /v1/agent/monitor`: Streams the agent's log.
+///
+/// The answer ends when the client goes or the agent stops. A client that reads too slowly misses
+/// lines, and is told how many.
+///
+/// - `loglevel`: Least severe level: `trace`, `debug`, `info` (default), `warn` or `error`.
+/// - `logjson`: Writes each line as JSON.
+///
+/// Answer: text.
 ///
 /// # Errors
-/// 400: no such level. 429: too many clients listen.
+/// 400: the level is unknown. 429: too many clients listen.
 async fn monitor(
     State(app): State<Shared>,
     Extension(Client(client)): Extension<Client>,

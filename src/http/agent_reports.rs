@@ -23,7 +23,12 @@ pub(super) fn routes(routes: Routes) -> Routes {
         .write_below("/v1/agent/check/update/", update)
 }
 
-/// `PUT /v1/agent/check/pass/:id[?note=]`.
+/// `PUT /v1/agent/check/pass/:id`: Sets a TTL check to passing.
+///
+/// - `note`: New output of the check.
+///
+/// # Errors
+/// 404: the agent has no such check. 500: it is not a TTL check.
 async fn pass(
     app: State<Shared>,
     caller: Caller,
@@ -33,7 +38,12 @@ async fn pass(
     note(&app, caller, &query, id, Status::Passing).await
 }
 
-/// `PUT /v1/agent/check/warn/:id[?note=]`.
+/// `PUT /v1/agent/check/warn/:id`: Sets a TTL check to warning.
+///
+/// - `note`: New output of the check.
+///
+/// # Errors
+/// 404: the agent has no such check. 500: it is not a TTL check.
 async fn warn(
     app: State<Shared>,
     caller: Caller,
@@ -43,7 +53,12 @@ async fn warn(
     note(&app, caller, &query, id, Status::Warning).await
 }
 
-/// `PUT /v1/agent/check/fail/:id[?note=]`.
+/// `PUT /v1/agent/check/fail/:id`: Sets a TTL check to critical.
+///
+/// - `note`: New output of the check.
+///
+/// # Errors
+/// 404: the agent has no such check. 500: it is not a TTL check.
 async fn fail(
     app: State<Shared>,
     caller: Caller,
@@ -64,7 +79,12 @@ async fn note(
     report(app, caller, id, Report { status, output }).await
 }
 
-/// `PUT /v1/agent/check/update/:id`.
+/// `PUT /v1/agent/check/update/:id`: Sets status and output of a TTL check.
+///
+/// Body: `UpdateBody`.
+///
+/// # Errors
+/// 400: the status is invalid. 404: the agent has no such check. 500: it is not a TTL check.
 async fn update(
     State(app): State<Shared>,
     caller: Caller,

@@ -29,6 +29,8 @@ pub(crate) fn routes(routes: Routes) -> Routes {
     routes
         .write("/v1/catalog/register", register)
         .write("/v1/catalog/deregister", deregister)
+        // `GET /v1/catalog/datacenters`: Lists the known datacenters.
+        // Answer: list of string.
         .read("/v1/catalog/datacenters", look_up::<ListDatacenters>)
         .read("/v1/catalog/nodes", nodes)
         .read("/v1/catalog/services", services)
@@ -38,7 +40,16 @@ pub(crate) fn routes(routes: Routes) -> Routes {
         .read_below("/v1/catalog/node-services/", node_services)
 }
 
-/// `PUT /v1/catalog/register`: `true` once the entries are in the catalog.
+/// `PUT /v1/catalog/register`: Writes a node, a service and checks into the catalog.
+///
+/// The answer is `true` once the write is committed.
+///
+/// Body: `RegisterRequest`.
+/// Answer: boolean.
+///
+/// # Errors
+/// 400: a field is invalid. 429: the catalog is full, or too many writes wait. 500: there is no
+/// leader, or no quorum in time; the write may still be committed.
 async fn register(
     State(app): State<Shared>,
     caller: Caller,
@@ -65,8 +76,17 @@ async fn put_entries(
     Ok(Json(true))
 }
 
-/// `PUT /v1/catalog/deregister`: `true`, also where there was nothing to remove. What an agent that
-/// is alive still has, it registers again: the answer names its node.
+/// `PUT /v1/catalog/deregister`: Removes a node, a service or a check from the catalog.
+///
+/// The answer is `true`, also if there was nothing to remove.
+///
+/// - `X-Herald-Owner`: The node whose agent is alive and will register the entry again.
+///
+/// Body: `DeregisterRequest`.
+/// Answer: boolean.
+///
+/// # Errors
+/// 400: a field is invalid. 500: there is no leader, or no quorum in time.
 async fn deregister(
     State(app): State<Shared>,
     mut context: RequestContext,
@@ -109,12 +129,17 @@ async fn owner(
     (there && alive).then(|| entry.node.name.clone())
 }
 
-/// `GET /v1/catalog/nodes`.
+/// `GET /v1/catalog/nodes?filter&near&node-meta`: Lists the nodes.
+///
+/// Answer: list of `Node`.
 async fn nodes(get: Get) -> Result<Response, ApiError> {
     get.answer::<ListNodes>(&get.datacenter()?).await
 }
 
-/// `GET /v1/catalog/services`.
+/// `GET /v1/catalog/services?filter&node-meta&cached`: Lists the names of the services, each with
+/// its tags.
+///
+/// Answer: map of list of string.
 async fn services(get: Get) -> Result<Response, ApiError> {
     let get = get.cacheable()?;
     get.answer_with::<ListServices>(&get.datacenter()?, |mut rows| {
@@ -123,24 +148,37 @@ async fn services(get: Get) -> Result<Response, ApiError> {
     .await
 }
 
-/// `GET /v1/catalog/service/:service`.
+/// `GET /v1/catalog/service/:service?filter&near&node-meta&tag&cached`: Lists the instances of a
+/// service, whatever their health.
+///
+/// Answer: list of `ServiceNode`.
 async fn service(get: Get) -> Result<Response, ApiError> {
     let get = get.cacheable()?;
     get.answer::<ServiceNodes>(&get.service()?).await
 }
 
-/// `GET /v1/catalog/connect/:service`: an empty list, since herald is no mesh.
+/// `GET /v1/catalog/connect/:service`: Gives an empty list, since herald has no service mesh.
+///
+/// Answer: list of `ServiceNode`.
 async fn connect(get: Get) -> Result<Response, ApiError> {
     get.answer_with::<ServiceNodes>(&get.service()?, |_| Ok(json::NO_ROWS.into()))
         .await
 }
 
-/// `GET /v1/catalog/node/:node`.
+/// `GET /v1/catalog/node/:node?filter`: Shows a node with its services by id.
+///
+/// An unknown node gives `null`.
+///
+/// Answer: optional `NodeServices`.
 async fn node(get: Get) -> Result<Response, ApiError> {
     get.answer::<NodeServices>(&get.node()?).await
 }
 
-/// `GET /v1/catalog/node-services/:node`: a node without services has `[]`, a missing one `null`.
+/// `GET /v1/catalog/node-services/:node?filter`: Shows a node with a list of its services.
+///
+/// The list is `[]` for a node without services, and `null` for an unknown node.
+///
+/// Answer: `NodeServiceList`.
 async fn node_services(get: Get) -> Result<Response, ApiError> {
     let answer = get.answer_with::<NodeServiceList>(&get.node()?, |mut rows| {
         let mut list = rows.next().unwrap_or_default();

@@ -29,7 +29,10 @@ pub(crate) fn routes(routes: Routes) -> Routes {
         .write("/v1/coordinate/update", update)
 }
 
-/// `GET /v1/coordinate/datacenters`: by name, whichever order a server has.
+/// `GET /v1/coordinate/datacenters`: Lists the datacenters by name, with the coordinates of their
+/// servers.
+///
+/// Answer: list of `DatacenterRecord`.
 async fn datacenters(
     app: State<Shared>,
     token: Token,
@@ -39,7 +42,11 @@ async fn datacenters(
     Ok(Json(rows))
 }
 
-/// `GET /v1/coordinate/nodes`.
+/// `GET /v1/coordinate/nodes`: Lists the network coordinates of the nodes.
+///
+/// - `segment`: Network segment. herald has none, so a name selects no node.
+///
+/// Answer: list of `LocationRecord`.
 async fn nodes(get: Get) -> Result<Response, ApiError> {
     let response = if names_segment(&get.query)? {
         get.answer_with::<ListNodes>(&get.datacenter()?, |_| Ok(NO_ROWS.into()))
@@ -50,7 +57,14 @@ async fn nodes(get: Get) -> Result<Response, ApiError> {
     Ok(reply::without_consistency(response))
 }
 
-/// `GET /v1/coordinate/node/:node`: 404 if its coordinate is not known.
+/// `GET /v1/coordinate/node/:node`: Shows the network coordinate of a node.
+///
+/// - `segment`: Network segment. herald has none, so a name selects no node.
+///
+/// Answer: list of `LocationRecord`.
+///
+/// # Errors
+/// 404: the node has no known coordinate.
 async fn node(get: Get) -> Result<Response, ApiError> {
     let (request, in_segment) = (get.node()?, names_segment(&get.query)?);
     let response = get.answer::<OfNode>(&request).await?;
@@ -92,12 +106,15 @@ impl ApiBody for CoordinateUpdate<'_> {
     const READER: fn(&mut Fields<'_>) -> Self = Self::from_fields;
 }
 
-/// `PUT /v1/coordinate/update`: says where a node is. It takes up to five seconds to show, and
-/// nothing comes of it if there is no such node.
+/// `PUT /v1/coordinate/update?dc`: Sets the network coordinate of a node.
+///
+/// The change takes up to five seconds to show. It has no effect for an unknown node.
+///
+/// Body: `CoordinateUpdate`.
 ///
 /// # Errors
-/// 400: a field is missing or wrong. 429: too many wait. 500: the coordinate does not fit the
-/// others, or a client agent reaches no server.
+/// 400: a field is missing or wrong. 429: too many updates wait. 500: the coordinate does not fit
+/// the others, or a client agent reaches no server.
 async fn update(
     State(app): State<Shared>,
     mut context: RequestContext,

@@ -62,12 +62,20 @@ impl<'a> EventShape<'a> {
     }
 }
 
-/// `PUT /v1/event/fire/:name[?node=&service=&tag=]`: tells the agents that the filters match; the
-/// body is what the event carries.
+/// `PUT /v1/event/fire/:name`: Sends an event to the agents of the datacenter.
+///
+/// The body is the payload of the event.
+///
+/// - `node`: Regular expression for the names of the nodes that keep the event.
+/// - `service`: Regular expression for a service that these nodes must have.
+/// - `tag`: Regular expression for a tag of that service.
+///
+/// Body: octets.
+/// Answer: object.
 ///
 /// # Errors
-/// 400: no name, a filter that is none, or more than 512 octets. 500: the agent stops. Nothing was
-/// sent.
+/// 400: the name is missing, a filter is invalid, or the event has more than 512 octets. 500: the
+/// agent stops; nothing was sent.
 async fn fire(
     State(app): State<Shared>,
     context: RequestContext,
@@ -84,8 +92,13 @@ async fn fire(
     Ok(Json(EventShape::new(&event)).into_response())
 }
 
-/// `GET /v1/event/list[?name=]`: the newest events for this agent, the last one last. The index
-/// follows from that one's id and is in no order: a read waits while it is the one given.
+/// `GET /v1/event/list?index&wait`: Lists the latest events that this agent has kept, oldest first.
+///
+/// - `name`: Keeps only the events of this name.
+/// - `X-Consul-Index`: Follows from the id of the last event, and has no order. A long poll waits
+///   while it equals `index`.
+///
+/// Answer: list of object.
 ///
 /// # Errors
 /// 500: the agent stops.

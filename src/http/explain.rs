@@ -17,8 +17,15 @@ pub(crate) fn routes(routes: Routes) -> Routes {
     routes.read("/v1/dns/explain", explain)
 }
 
-/// `GET /v1/dns/explain?name=&type=`: the type is A unless given. The agent's own DNS is explained,
-/// whatever its age.
+/// `GET /v1/dns/explain`: Explains the answer of this agent's DNS to a question.
+///
+/// - `name` (required): Name of the question.
+/// - `type`: Record type of the question; `A` by default.
+///
+/// Answer: object.
+///
+/// # Errors
+/// 400: the name or the type is invalid. 404: this agent's DNS is off.
 async fn explain(
     State(app): State<Shared>,
     context: RequestContext,

@@ -17,23 +17,36 @@ pub(crate) fn routes(routes: Routes) -> Routes {
         .read_below("/v1/health/state/", state)
 }
 
-/// `GET /v1/health/service/:service`.
+/// `GET /v1/health/service/:service?filter&near&node-meta&tag&cached`: Lists the instances of a
+/// service with their nodes and checks.
+///
+/// - `passing`: Keeps only the instances whose checks all pass.
+///
+/// Answer: list of `CheckServiceNode`.
 async fn service(get: Get) -> Result<Response, ApiError> {
     let get = get.cacheable()?;
     get.answer::<ServiceNodes>(&get.service()?).await
 }
 
-/// `GET /v1/health/node/:node`.
+/// `GET /v1/health/node/:node?filter`: Lists the checks of a node and of its services.
+///
+/// Answer: list of `HealthCheck`.
 async fn node(get: Get) -> Result<Response, ApiError> {
     get.answer::<NodeChecks>(&get.node()?).await
 }
 
-/// `GET /v1/health/checks/:service`.
+/// `GET /v1/health/checks/:service?filter&near&node-meta`: Lists the checks of a service.
+///
+/// Answer: list of `HealthCheck`.
 async fn checks(get: Get) -> Result<Response, ApiError> {
     get.answer::<ServiceChecks>(&get.service()?).await
 }
 
-/// `GET /v1/health/state/:state`.
+/// `GET /v1/health/state/:state?filter&near&node-meta`: Lists the checks that have a status.
+///
+/// The state is `passing`, `warning`, `critical` or `any`.
+///
+/// Answer: list of `HealthCheck`.
 async fn state(get: Get) -> Result<Response, ApiError> {
     let all = get.datacenter()?;
     let request = StateRequest {

@@ -65,7 +65,7 @@ impl<'a> PoolShape<'a> {
 }
 
 /// A key in the body of a request.
-struct KeyBody {
+pub(super) struct KeyBody {
     text: String,
 }
 
@@ -138,21 +138,28 @@ fn out_of_range(error: RelayFactorError) -> ApiError {
     ApiError::bad_request(format!("Bad request: Invalid relay-factor: {error}"))
 }
 
-/// `GET /v1/operator/keyring[?relay-factor=&local-only=]`: the keys of each pool, and how many
+/// `GET /v1/operator/keyring?relay-factor`: Lists the gossip keys of each pool, and how many
 /// members have them.
 ///
+/// - `local-only`: `true` asks only the LAN pool.
+///
+/// Answer: list of object.
+///
 /// # Errors
-/// 400: a bad parameter. 500: not a server, or not all members answered with their keys.
+/// 400: a parameter is invalid. 500: the agent is no server, or not all members answered.
 async fn list(State(app): State<Shared>, query: Query) -> Result<Response, ApiError> {
     let answers = app.ask(&KeyOperation::List, asking(&query)?).await?;
     let shown: Vec<_> = answers.iter().map(PoolShape::new).collect();
     Ok(Json(shown).into_response())
 }
 
-/// `POST /v1/operator/keyring`: adds a key on all members.
+/// `POST /v1/operator/keyring?relay-factor`: Adds a gossip key on all members.
+///
+/// Body: `KeyBody`.
 ///
 /// # Errors
-/// 400: no key. 500: not a server, or not all members did it; others may have.
+/// 400: the key is invalid. 500: the agent is no server, or not all members made the change; some
+/// may have.
 async fn install(
     State(app): State<Shared>,
     query: Query,
@@ -162,10 +169,13 @@ async fn install(
     app.change(&operation, &query).await
 }
 
-/// `PUT /v1/operator/keyring`: all members encrypt with a key that they have.
+/// `PUT /v1/operator/keyring?relay-factor`: Makes all members encrypt with a key that they have.
+///
+/// Body: `KeyBody`.
 ///
 /// # Errors
-/// As [`install`].
+/// 400: the key is invalid. 500: the agent is no server, or not all members made the change; some
+/// may have.
 async fn make_primary(
     State(app): State<Shared>,
     query: Query,
@@ -175,10 +185,13 @@ async fn make_primary(
     app.change(&operation, &query).await
 }
 
-/// `DELETE /v1/operator/keyring`: all members forget a key.
+/// `DELETE /v1/operator/keyring?relay-factor`: Removes a gossip key from all members.
+///
+/// Body: `KeyBody`.
 ///
 /// # Errors
-/// As [`install`].
+/// 400: the key is invalid. 500: the agent is no server, or not all members made the change; some
+/// may have.
 async fn remove(
     State(app): State<Shared>,
     query: Query,

@@ -71,7 +71,10 @@ struct DigestShape {
     digest: String,
 }
 
-/// `GET /v1/operator/raft/configuration`: the servers of the cluster, as this one knows them.
+/// `GET /v1/operator/raft/configuration`: Lists the servers of the cluster, as this server knows
+/// them.
+///
+/// Answer: object.
 ///
 /// # Errors
 /// 500: this is a client agent.
@@ -89,11 +92,16 @@ async fn configuration(
     Ok(Json(shape).into_response())
 }
 
-/// `DELETE /v1/operator/raft/peer?id=|address=`: takes a server out of the cluster. One that is
-/// alive in the pool is taken in again.
+/// `DELETE /v1/operator/raft/peer`: Takes a server out of the cluster.
+///
+/// The leader takes the server in again if it is alive in the pool.
+///
+/// - `id`: Id of the server.
+/// - `address`: Address and port of the server, instead of `id`.
 ///
 /// # Errors
-/// 400: neither or both are given. 500: the cluster has no such server, or this one does not lead.
+/// 400: the request has neither `id` nor `address`, or both. 500: the cluster has no such server,
+/// or this one does not lead.
 async fn remove_peer(
     State(app): State<Shared>,
     context: RequestContext,
@@ -107,8 +115,11 @@ async fn remove_peer(
     Ok(StatusCode::OK)
 }
 
-/// `GET /v1/operator/catalog/digest`: herald's own. Servers that have applied the same log answer
-/// the same; takes as long as a pass over the whole catalog.
+/// `GET /v1/operator/catalog/digest`: Gives a checksum of this server's catalog.
+///
+/// Servers that have applied the same log answer the same. The request reads the whole catalog.
+///
+/// Answer: object.
 ///
 /// # Errors
 /// 500: this is a client agent, or it is stopping. 503: too many large answers are being made.

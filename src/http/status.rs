@@ -14,7 +14,11 @@ use super::routes::Routes;
 /// Adds the paths of this group.
 pub(crate) fn routes(routes: Routes) -> Routes {
     routes
+        // `GET /v1/status/leader`: Gives the address of the leader, or an empty string.
+        // Answer: string.
         .read("/v1/status/leader", local::<Leader>)
+        // `GET /v1/status/peers`: Lists the addresses of the servers.
+        // Answer: list of string.
         .read("/v1/status/peers", local::<Peers>)
 }
 
