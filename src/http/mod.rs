@@ -228,3 +228,6 @@ pub async fn start(
         client_connections_max,
     })
 }
+
+#[cfg(test)]
+mod reference;

@@ -42,7 +42,12 @@ pub(crate) type Group = (fn(Routes) -> Routes, Option<Resource>);
 
 /// The routes of all API groups: each group adds its own.
 #[derive(Debug, Default)]
-pub(crate) struct Routes(Router<Shared>);
+pub(crate) struct Routes {
+    router: Router<Shared>,
+    /// Each path with its methods, for the reference.
+    #[cfg(test)]
+    pub(super) listed: Vec<(String, &'static str)>,
+}
 
 impl Routes {
     /// A read at exactly `path`: GET and HEAD.
@@ -96,7 +101,7 @@ impl Routes {
     pub(crate) fn finish(self, groups: &[Group], app: Shared) -> Router {
         let wrap = |routes: Self, guard| {
             routes
-                .0
+                .router
                 .route_layer(from_fn_with_state((app.clone(), guard), around))
         };
         let groups = groups
@@ -109,7 +114,7 @@ impl Routes {
     }
 
     fn add(
-        self,
+        mut self,
         path: &str,
         methods: MethodRouter<Shared, Infallible>,
         allow: &'static str,
@@ -119,7 +124,10 @@ impl Routes {
         let methods = methods
             .options(async move || [(ALLOW, allow)])
             .fallback(async move |method: Method| method_not_allowed(&method, allow));
-        Self(self.0.route(path, methods))
+        #[cfg(test)]
+        self.listed.push((path.to_owned(), allow));
+        self.router = self.router.route(path, methods);
+        self
     }
 
     fn add_below(

@@ -46,4 +46,6 @@ pub(crate) use self::value::{
 };
 
 #[cfg(test)]
+pub(crate) mod schema;
+#[cfg(test)]
 mod tests;

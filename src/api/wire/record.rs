@@ -36,6 +36,8 @@ macro_rules! record {
         }
 
         const _: () = {
+            #[cfg(test)]
+            use $crate::api::wire::schema;
             use $crate::api::wire::{Decode, DecodeError, Encode, Fields, record};
             use $crate::msgpack::{Reader, Writer};
 
@@ -59,6 +61,15 @@ macro_rules! record {
             impl<'a> Decode<'a> for $name $(<$life>)? {
                 fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
                     record::read_fields(reader)
+                }
+            }
+
+            #[cfg(test)]
+            impl $(<$life>)? schema::Schema for $name $(<$life>)? {
+                fn schema(named: &mut schema::Named) -> serde_json::Value {
+                    let fields: &[(_, _, schema::Describe)] =
+                        &[$(($key, stringify!($($rule)?), <$kind>::schema)),*];
+                    schema::record(stringify!($name), fields, named)
                 }
             }
 

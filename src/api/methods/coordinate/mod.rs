@@ -250,6 +250,13 @@ impl Serialize for Vector {
     }
 }
 
+#[cfg(test)]
+impl crate::api::wire::schema::Schema for Vector {
+    fn schema(named: &mut crate::api::wire::schema::Named) -> serde_json::Value {
+        Vec::<f64>::schema(named)
+    }
+}
+
 impl Encode for Vector {
     fn write(&self, writer: &mut Writer<'_>) {
         let numbers = self.as_slice();
