@@ -84,15 +84,20 @@ impl Field<'_> {
 /// Reads a DNS domain, and gives it in lower case without a final dot.
 pub(crate) fn domain(field: &mut Field<'_>) -> Option<String> {
     let text = field.text("a domain as a string")?;
-    let bare = text.strip_suffix('.').unwrap_or(&text);
+    parse_domain(&text).map_or_else(|reason| field.refuse(reason), Some)
+}
+
+/// Gives a DNS domain in lower case without a final dot, or the reason why the text is none.
+pub(crate) fn parse_domain(text: &str) -> Result<String, String> {
+    let bare = text.strip_suffix('.').unwrap_or(text);
     let fits = |octet: u8| octet.is_ascii_alphanumeric() || b"-_".contains(&octet);
     let is_label = |label: &str| (1..=63).contains(&label.len()) && label.bytes().all(fits);
     match bare.len() {
-        ..=DOMAIN_OCTETS_MAX if bare.split('.').all(is_label) => Some(bare.to_lowercase()),
-        ..=DOMAIN_OCTETS_MAX => field.refuse(format!(
+        ..=DOMAIN_OCTETS_MAX if bare.split('.').all(is_label) => Ok(bare.to_lowercase()),
+        ..=DOMAIN_OCTETS_MAX => Err(format!(
             "domain {text:?} must consist of labels of 1 to 63 letters, digits, '-' and '_'"
         )),
-        octets => field.refuse(format!(
+        octets => Err(format!(
             "domain has {octets} octets, at most {DOMAIN_OCTETS_MAX} are allowed"
         )),
     }
