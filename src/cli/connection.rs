@@ -79,7 +79,8 @@ impl Connection {
         Ok(client)
     }
 
-    fn address(&self) -> Result<HttpAddress> {
+    /// Gives the address of the agent's HTTP interface.
+    pub(super) fn address(&self) -> Result<HttpAddress> {
         let address = match (&self.http_addr, &self.rpc_addr) {
             (Some(_), Some(_)) => {
                 bail!("Either -http-addr or -rpc-addr says whom to ask, not both.")

@@ -19,6 +19,7 @@ mod event;
 mod explain;
 mod flags;
 mod force_leave;
+mod forward_config;
 mod info;
 mod interruption;
 mod join;
@@ -96,7 +97,7 @@ macro_rules! commands {
 }
 use commands;
 
-const COMMANDS: [Command; 24] = commands! {
+const COMMANDS: [Command; 25] = commands! {
     "agent" => agent::run(agent::Options): "Runs an agent: HTTP, DNS, checks",
     "catalog" => catalog::run[catalog::COMMANDS]: "Shows datacenters, nodes and services",
     "completion" => completion::run(completion::Options): "Prints completions for a shell",
@@ -106,6 +107,8 @@ const COMMANDS: [Command; 24] = commands! {
     "explain" => explain::run(explain::Options): "Says why a DNS question gets its answer",
     "force-leave" => force_leave::run(force_leave::Options):
         "Declares that a failed member has left",
+    "forward-config" => forward_config::run(forward_config::Options):
+        "Prints settings that make a resolver ask herald",
     "info" => info::run(info::Options): "Shows figures of an agent",
     "join" => join::run(join::Options): "Makes an agent join the cluster of others",
     "keygen" => keygen::run(keygen::Options): "Prints a new key for the encryption of gossip",

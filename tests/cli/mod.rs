@@ -5,6 +5,7 @@ mod cluster;
 mod connection;
 mod container;
 mod drain;
+mod forward_config;
 mod generated;
 mod maint;
 mod monitor;

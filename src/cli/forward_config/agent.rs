@@ -1,0 +1,114 @@
+//! Learns from a running agent where it answers DNS, and for which domains.
+
+use std::iter::once;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use serde::Deserialize;
+
+use crate::cli::block_on;
+use crate::cli::connection::Connection;
+use crate::client::http::HttpAddress;
+use crate::document::parse_domain;
+
+#[derive(Deserialize)]
+struct Description {
+    #[serde(rename = "DebugConfig")]
+    dns: DnsSettings,
+    #[serde(rename = "Member")]
+    member: Member,
+}
+
+#[derive(Deserialize)]
+struct DnsSettings {
+    #[serde(rename = "DNSAddrs")]
+    urls: Vec<String>,
+    #[serde(rename = "DNSDomain")]
+    domain: String,
+    #[serde(rename = "DNSAltDomain")]
+    alt_domain: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct Member {
+    #[serde(rename = "Addr")]
+    advertised: IpAddr,
+}
+
+/// Gives one DNS address of the agent, and its domains.
+pub(super) fn ask(connection: &Connection) -> Result<(SocketAddr, Vec<String>)> {
+    let Description { dns, member } = block_on(connection.client()?.get("/v1/agent/self"))?
+        .context("Error querying agent (with -dns-addr, no agent is needed)")?;
+    let listeners = dns.urls.iter().map(|url| {
+        let address = url.split_once("://").and_then(|(_, it)| it.parse().ok());
+        address.with_context(|| format!("The agent gives {url:?} as its DNS address"))
+    });
+    let listeners: Vec<SocketAddr> = listeners.collect::<Result<_>>()?;
+    let remote = remote_address(&connection.address()?, member.advertised);
+    let server = choose(&listeners, remote)?;
+    if remote.is_some() && server.ip().is_loopback() {
+        eprintln!("The agent answers DNS only on {server}: use these settings on its own machine.");
+    }
+    // The domains go into a configuration file, so the agent's word is validated too.
+    let domains = once(dns.domain).chain(dns.alt_domain.filter(|it| !it.is_empty()));
+    let domains = domains.map(|it| parse_domain(&it).map_err(|why| anyhow!("The agent's {why}")));
+    Ok((server, domains.collect::<Result<_>>()?))
+}
+
+/// Gives the address at which other machines reach the agent, unless it was asked on loopback.
+fn remote_address(http: &HttpAddress, advertised: IpAddr) -> Option<IpAddr> {
+    let (HttpAddress::Plain(target) | HttpAddress::Secure(target)) = http else {
+        return None;
+    };
+    let ip = target.host.parse().unwrap_or(advertised);
+    let is_local = target.host == "localhost" || ip.is_loopback() || ip.is_unspecified();
+    (!is_local).then_some(ip)
+}
+
+/// Picks one listener, since all belong to one agent, and replaces a wildcard with a real address.
+fn choose(listeners: &[SocketAddr], remote: Option<IpAddr>) -> Result<SocketAddr> {
+    let reachable = |it: &&SocketAddr| remote.is_none() || !it.ip().is_loopback();
+    let Some(listener) = listeners.iter().find(reachable).or(listeners.first()) else {
+        bail!("DNS is off at this agent: set ports.dns, or name another agent with -dns-addr");
+    };
+    ensure!(
+        listener.port() != 0,
+        "The agent takes another DNS port at each start: set ports.dns, or give -dns-addr"
+    );
+    let ip = match (listener.ip(), remote) {
+        (ip, _) if !ip.is_unspecified() => ip,
+        (IpAddr::V4(_), None) => Ipv4Addr::LOCALHOST.into(),
+        (IpAddr::V6(_), None) => Ipv6Addr::LOCALHOST.into(),
+        (_, Some(ip)) if ip.is_ipv4() || listeners.iter().any(SocketAddr::is_ipv6) => ip,
+        (_, Some(ip)) => bail!("The agent answers DNS over IPv4, not on {ip}: give -dns-addr"),
+    };
+    Ok(SocketAddr::new(ip, listener.port()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn chosen(listeners: &str, http: &str) -> Result<String> {
+        let listeners: Vec<_> = listeners.split(' ').map(|it| it.parse().unwrap()).collect();
+        let remote = remote_address(&http.parse().unwrap(), [10, 0, 0, 9].into());
+        Ok(choose(&listeners, remote)?.to_string())
+    }
+
+    #[test]
+    fn a_wildcard_becomes_an_address_that_the_caller_reaches() {
+        for (listeners, http, expected) in [
+            ("0.0.0.0:53", "127.0.0.1:8500", "127.0.0.1:53"),
+            ("0.0.0.0:53", "unix:///run/herald", "127.0.0.1:53"),
+            ("[::]:53", "localhost:8500", "[::1]:53"),
+            ("0.0.0.0:53", "10.0.0.1:8500", "10.0.0.1:53"),
+            ("0.0.0.0:53", "agent.example:8500", "10.0.0.9:53"),
+            ("0.0.0.0:53 [::]:53", "[fd00::1]:8500", "[fd00::1]:53"),
+            ("127.0.0.1:53 10.0.0.2:53", "10.0.0.1:8500", "10.0.0.2:53"),
+            ("127.0.0.1:53", "10.0.0.1:8500", "127.0.0.1:53"),
+        ] {
+            assert_eq!(chosen(listeners, http).unwrap(), expected, "{http}");
+        }
+        assert!(chosen("0.0.0.0:53", "[fd00::1]:8500").is_err());
+    }
+}

@@ -1,0 +1,41 @@
+//! Turns networks into reverse zones (RFC 1035 §3.5, RFC 3596 §2.5).
+
+use std::net::IpAddr;
+
+use anyhow::{Result, ensure};
+use itertools::Itertools;
+
+use crate::types::Network;
+
+/// Reads the value of `-reverse`.
+pub(super) fn parse_network(text: &str) -> Result<Network> {
+    let network: Network = text.parse()?;
+    ensure!(
+        network.prefix > 0,
+        "herald would get all reverse names; name the networks of your nodes"
+    );
+    let first = network.truncated();
+    ensure!(network == first, "the network begins at {first}");
+    Ok(network)
+}
+
+/// Gives the zones that cover exactly `network`: several where its prefix ends inside a label.
+pub(super) fn zones(network: Network) -> Vec<String> {
+    let (first, address_bits, label_bits) = match network.address {
+        IpAddr::V4(ip) => (ip.to_bits().into(), 32, 8),
+        IpAddr::V6(ip) => (ip.to_bits(), 128, 4),
+    };
+    let zone_bits = network.prefix.next_multiple_of(label_bits);
+    let name = |zone: u128| {
+        let shifts = (0..zone_bits).step_by(label_bits.into());
+        let labels = shifts.map(|shift| (zone >> shift) % (1 << label_bits));
+        if network.address.is_ipv4() {
+            format!("{}.in-addr.arpa", labels.format("."))
+        } else {
+            format!("{:x}.ip6.arpa", labels.format("."))
+        }
+    };
+    let first = first >> (address_bits - zone_bits);
+    let offsets = 0..1 << (zone_bits - network.prefix);
+    offsets.map(|offset| name(first + offset)).collect()
+}

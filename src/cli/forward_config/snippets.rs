@@ -1,0 +1,257 @@
+//! Writes the settings of each resolver. `docs/resolvers.md` gives the reasons at more length.
+
+use std::net::SocketAddr;
+
+use anyhow::{Result, bail, ensure};
+use itertools::Itertools;
+
+/// The only port that `resolv.conf` knows.
+const DNS_PORT: u16 = 53;
+/// glibc reads three `nameserver` lines, and one must stay for outside names.
+const RESOLV_CONF_SERVERS_MAX: usize = 2;
+/// Most addresses that Knot Resolver's `policy.FORWARD` takes.
+const KNOT_SERVERS_MAX: usize = 4;
+/// Most addresses that a Corefile's `forward` takes.
+const COREDNS_SERVERS_MAX: usize = 15;
+
+/// A program that can send some names to herald and the others elsewhere.
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+pub(super) enum Resolver {
+    SystemdResolved,
+    Dnsmasq,
+    Unbound,
+    Bind,
+    Coredns,
+    #[value(name = "knot-resolver")]
+    Knot,
+    PdnsRecursor,
+    #[value(name = "resolv.conf")]
+    ResolvConf,
+}
+
+/// The zones that go to herald, and the agents that answer for them.
+#[derive(Debug)]
+pub(super) struct Forwarding {
+    pub(super) servers: Vec<SocketAddr>,
+    pub(super) domains: Vec<String>,
+    pub(super) reverse_zones: Vec<String>,
+}
+
+impl Resolver {
+    /// Writes the settings.
+    ///
+    /// # Errors
+    /// The resolver cannot take that many servers, or their port.
+    pub(super) fn snippet(self, forwarding: &Forwarding) -> Result<String> {
+        match self {
+            Self::SystemdResolved => Ok(systemd_resolved(forwarding)),
+            Self::Dnsmasq => Ok(dnsmasq(forwarding)),
+            Self::Unbound => Ok(unbound(forwarding)),
+            Self::Bind => Ok(bind(forwarding)),
+            Self::Coredns => coredns(forwarding),
+            Self::Knot => knot(forwarding),
+            Self::PdnsRecursor => Ok(pdns_recursor(forwarding)),
+            Self::ResolvConf => resolv_conf(forwarding),
+        }
+    }
+}
+
+impl Forwarding {
+    /// Writes each zone, the reverse ones last.
+    fn each_zone(&self, separator: &str, write: impl Fn(&str) -> String) -> String {
+        let zones = self.domains.iter().chain(&self.reverse_zones);
+        zones.map(|zone| write(zone)).join(separator)
+    }
+
+    /// Writes each server.
+    fn each_server(&self, separator: &str, write: impl Fn(&SocketAddr) -> String) -> String {
+        self.servers.iter().map(write).join(separator)
+    }
+
+    fn validate_server_count(&self, resolver: &str, max: usize) -> Result<()> {
+        let count = self.servers.len();
+        ensure!(
+            count <= max,
+            "{resolver} has room for {max} agents, {count} were given"
+        );
+        Ok(())
+    }
+}
+
+fn systemd_resolved(forwarding: &Forwarding) -> String {
+    let servers = forwarding.each_server(" ", SocketAddr::to_string);
+    let zones = forwarding.each_zone(" ", |zone| format!("~{zone}"));
+    format!(
+        "\
+# Save as /etc/systemd/resolved.conf.d/herald.conf and restart systemd-resolved.
+# Your other name servers must belong to a link (DHCP, networkd, NetworkManager), not to a
+# global DNS= line: systemd-resolved takes all global servers as equal.
+# If you turn DNSSEC on, list the domains in /etc/dnssec-trust-anchors.d/herald.negative.
+[Resolve]
+DNS={servers}
+Domains={zones}
+"
+    )
+}
+
+fn dnsmasq(forwarding: &Forwarding) -> String {
+    let servers = forwarding.each_zone("\n", |zone| {
+        forwarding.each_server("\n", |it| {
+            format!("server=/{zone}/{}#{}", it.ip(), it.port())
+        })
+    });
+    let domains = forwarding.domains.join("/");
+    let fail_over = if forwarding.servers.len() > 1 {
+        "# Asks all servers at once, so a dead agent costs no time. This holds for other names too.\n\
+         all-servers\n"
+    } else {
+        ""
+    };
+    format!(
+        "\
+# Save as /etc/dnsmasq.d/herald.conf and restart dnsmasq.
+{servers}
+# Lets private addresses pass stop-dns-rebind.
+rebind-domain-ok=/{domains}/
+{fail_over}"
+    )
+}
+
+fn unbound(forwarding: &Forwarding) -> String {
+    let each = |option: &str, rest: &str| {
+        forwarding.each_zone("\n", |zone| format!("    {option}: \"{zone}.\"{rest}"))
+    };
+    let insecure = each("domain-insecure", "");
+    let private = each("private-domain", "");
+    let local = each("local-zone", " transparent");
+    let servers = forwarding.each_server("\n", |it| {
+        format!("    stub-addr: {}@{}", it.ip(), it.port())
+    });
+    let stubs = forwarding.each_zone("\n", |zone| {
+        format!("stub-zone:\n    name: \"{zone}.\"\n{servers}")
+    });
+    let loopback = if forwarding.servers.iter().any(|it| it.ip().is_loopback()) {
+        "    # Lets Unbound ask an agent on this machine.\n    do-not-query-localhost: no\n"
+    } else {
+        ""
+    };
+    format!(
+        "\
+# Save as /etc/unbound/unbound.conf.d/herald.conf and restart Unbound.
+server:
+{loopback}    # herald does not sign its answers.
+{insecure}
+    # Lets private addresses pass private-address.
+{private}
+    # Overrides the empty zones that Unbound has for private names.
+{local}
+{stubs}
+"
+    )
+}
+
+fn bind(forwarding: &Forwarding) -> String {
+    let names = forwarding.each_zone(" ", |zone| format!("\"{zone}\";"));
+    let servers = forwarding.each_server(" ", |it| format!("{} port {};", it.ip(), it.port()));
+    let zones = forwarding.each_zone("\n", |zone| {
+        format!(
+            "zone \"{zone}\" {{\n    type forward;\n    forward only;\n    \
+             forwarders {{ {servers} }};\n}};"
+        )
+    });
+    format!(
+        "\
+# Save as /etc/bind/herald.conf, include that file in named.conf.local and restart BIND.
+# herald does not sign its answers, so add this line to the options in named.conf.options:
+#   validate-except {{ {names} }};
+{zones}
+"
+    )
+}
+
+fn coredns(forwarding: &Forwarding) -> Result<String> {
+    forwarding.validate_server_count("CoreDNS", COREDNS_SERVERS_MAX)?;
+    let zones = forwarding.each_zone(" ", str::to_owned);
+    let servers = forwarding.each_server(" ", SocketAddr::to_string);
+    // One agent needs no `failover`, which older versions refuse.
+    let fail_over = if forwarding.servers.len() > 1 {
+        " {
+        policy sequential
+        # Asks the next agent when one cannot answer. Old versions of CoreDNS lack this.
+        failover SERVFAIL REFUSED
+    }"
+    } else {
+        ""
+    };
+    Ok(format!(
+        "\
+# Append to the Corefile and restart CoreDNS. Repeat the bind line of your other blocks, if any.
+{zones} {{
+    forward . {servers}{fail_over}
+    # The last number is the least TTL. Its default keeps an instance for 5 s after it has gone.
+    cache 30 {{
+        success 9984 30 0
+        denial 9984 30 0
+        servfail 0
+    }}
+}}
+"
+    ))
+}
+
+fn knot(forwarding: &Forwarding) -> Result<String> {
+    forwarding.validate_server_count("Knot Resolver", KNOT_SERVERS_MAX)?;
+    let zones = forwarding.each_zone(", ", |zone| format!("'{zone}.'"));
+    let servers = forwarding.each_server(", ", |it| format!("'{}@{}'", it.ip(), it.port()));
+    Ok(format!(
+        "\
+-- Add to /etc/knot-resolver/kresd.conf, above other policy rules, and restart Knot Resolver 5.
+local herald = {{{zones}}}
+-- herald does not sign its answers. A later call of set_insecure would replace this list.
+for _, name in ipairs(herald) do table.insert(trust_anchors.insecure, name) end
+trust_anchors.set_insecure(trust_anchors.insecure)
+herald = policy.todnames(herald)
+-- The cache would keep answers for 5 s, and may hold the root's proof that the domain is missing.
+policy.add(policy.suffix(policy.FLAGS({{'NO_CACHE'}}), herald))
+-- FORWARD asks the next agent after a SERVFAIL; STUB does not.
+policy.add(policy.suffix(policy.FORWARD({{{servers}}}), herald))
+"
+    ))
+}
+
+fn pdns_recursor(forwarding: &Forwarding) -> String {
+    let servers = forwarding.each_server(";", SocketAddr::to_string);
+    let zones = forwarding.each_zone(",", |zone| format!("{zone}={servers}"));
+    let anchors = forwarding.each_zone(" ", |zone| format!("addNTA('{zone}')"));
+    format!(
+        "\
+# Save as /etc/powerdns/recursor.d/herald.conf and restart PowerDNS Recursor 4.
+# herald does not sign its answers, so add this line to /etc/powerdns/recursor.lua:
+#   {anchors}
+# If you set forward-zones already, write += here.
+forward-zones={zones}
+# The default repeats one failure for 60 s.
+packetcache-servfail-ttl=0
+"
+    )
+}
+
+fn resolv_conf(forwarding: &Forwarding) -> Result<String> {
+    if let Some(server) = forwarding.servers.iter().find(|it| it.port() != DNS_PORT) {
+        bail!(
+            "resolv.conf cannot name a port, and {server} is not on port {DNS_PORT}: start the \
+             agent with -dns-port={DNS_PORT} (it needs CAP_NET_BIND_SERVICE), or put a resolver \
+             in front, as with herald forward-config dnsmasq"
+        );
+    }
+    forwarding.validate_server_count("resolv.conf", RESOLV_CONF_SERVERS_MAX)?;
+    let servers = forwarding.each_server("\n", |it| format!("nameserver {}", it.ip()));
+    Ok(format!(
+        "\
+# Put at the top of /etc/resolv.conf, and keep your own nameserver line below.
+# herald refuses outside names, and glibc then asks the next server; it reads three at most.
+# herald answers all reverse names itself. musl asks all servers at once: use a resolver there.
+{servers}
+"
+    ))
+}

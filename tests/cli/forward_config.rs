@@ -1,0 +1,131 @@
+//! `herald forward-config`. `tests/shipping/resolvers` gives its output to the real resolvers.
+
+use std::net::TcpListener;
+
+use serde_json::json;
+
+use super::{Finished, ask, herald};
+use crate::support::agent::TestAgent;
+
+async fn forward_config(arguments: &str) -> Finished {
+    let line = format!("forward-config {arguments}");
+    herald(&line.split_whitespace().collect::<Vec<_>>()).await
+}
+
+/// Gives the printed lines that are no comments.
+#[track_caller]
+fn settings(finished: &Finished) -> Vec<&str> {
+    assert_eq!((finished.code, finished.err.as_str()), (0, ""));
+    let lines = finished.out.lines().map(str::trim);
+    lines.filter(|it| !it.starts_with(['#', '-'])).collect()
+}
+
+#[track_caller]
+fn assert_refused(finished: &Finished, reason: &str) {
+    assert_eq!((finished.code, finished.out.as_str()), (1, ""));
+    assert!(finished.err.contains(reason), "{}", finished.err);
+}
+
+#[tokio::test]
+async fn the_agent_tells_its_address_and_both_domains() {
+    // The command needs a fixed port, and another test may take a free one first.
+    let agent = loop {
+        let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr();
+        let config = json!({
+            "ports": {"dns": free.unwrap().port()}, "addresses": {"dns": "0.0.0.0"},
+            "domain": "Example.Internal.", "alt_domain": "consul",
+        });
+        match TestAgent::try_with(&config.to_string()).await {
+            Ok(agent) => break agent,
+            Err(error) => assert!(format!("{error:?}").contains("AddrInUse"), "{error}"),
+        }
+    };
+    let server = format!("DNS=127.0.0.1:{}", agent.dns().port());
+    let both = ask(&agent, "forward-config systemd-resolved").await;
+    let domains = "Domains=~example.internal ~consul";
+    assert_eq!(settings(&both), ["[Resolve]", &server, domains]);
+    let one = ask(&agent, "forward-config systemd-resolved -domain consul").await;
+    assert_eq!(settings(&one), ["[Resolve]", &server, "Domains=~consul"]);
+}
+
+#[tokio::test]
+async fn an_agent_without_a_fixed_dns_port_is_refused_with_the_cure() {
+    for (port, reason) in [(-1, "DNS is off"), (0, "another DNS port at each start")] {
+        let agent = TestAgent::with(&json!({"ports": {"dns": port}}).to_string()).await;
+        assert_refused(&ask(&agent, "forward-config unbound").await, reason);
+    }
+}
+
+#[tokio::test]
+async fn each_resolver_gets_its_file_and_its_spelling_of_addresses() {
+    for (resolver, file, servers) in [
+        ("systemd-resolved", "/etc/systemd/", "=10.0.0.1:53 [::1]:53"),
+        ("dnsmasq", "/etc/dnsmasq.d/", "#53\nserver=/consul/::1#53"),
+        ("unbound", "/etc/unbound/", "@53\n    stub-addr: ::1@53"),
+        ("bind", "/etc/bind/", "{ 10.0.0.1 port 53; ::1 port 53; }"),
+        ("coredns", "Corefile", "forward . 10.0.0.1:53 [::1]:53"),
+        ("knot-resolver", "kresd.conf", "{'10.0.0.1@53', '::1@53'}"),
+        ("pdns-recursor", "/etc/powerdns/", "=10.0.0.1:53;[::1]:53"),
+        ("resolv.conf", "/etc/resolv.conf", ".1\nnameserver ::1\n"),
+    ] {
+        let arguments = format!("{resolver} -dns-addr 10.0.0.1:53 -dns-addr [::1]:53");
+        let Finished { out, err, .. } = forward_config(&arguments).await;
+        let first = out.lines().next().unwrap_or_default();
+        assert!(first.contains(file) && out.contains(servers), "{out}{err}");
+    }
+}
+
+#[tokio::test]
+async fn only_several_agents_get_settings_for_fail_over() {
+    for (resolver, line) in [
+        ("dnsmasq", "all-servers"),
+        ("coredns", "failover SERVFAIL REFUSED"),
+    ] {
+        for (second, expected) in [("[::1]:8600", false), ("10.0.0.2", true)] {
+            let arguments = format!("{resolver} -dns-addr ::1 -dns-addr {second}");
+            let finished = forward_config(&arguments).await;
+            assert_eq!(settings(&finished).contains(&line), expected, "{arguments}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn reverse_zones_cover_exactly_the_network() {
+    for (network, zones) in [
+        ("10.0.0.0/8", "~10.in-addr.arpa"),
+        ("172.16.0.0/15", "~16.172.in-addr.arpa ~17.172.in-addr.arpa"),
+        ("10.1.2.3/32", "~3.2.1.10.in-addr.arpa"),
+        ("fc00::/7", "~c.f.ip6.arpa ~d.f.ip6.arpa"),
+        ("2001:db8::/32", "~8.b.d.0.1.0.0.2.ip6.arpa"),
+    ] {
+        let arguments = format!("systemd-resolved -dns-addr ::1 -reverse {network}");
+        let finished = forward_config(&arguments).await;
+        assert_eq!(settings(&finished)[2], format!("Domains=~consul {zones}"));
+    }
+}
+
+#[tokio::test]
+async fn bad_input_is_refused_with_the_reason() {
+    for (arguments, reason) in [
+        ("", "needs a resolver: systemd-resolved, dnsmasq"),
+        ("named", "expected one of systemd-resolved, dnsmasq"),
+        ("bind unbound", "unexpected argument \"unbound\""),
+        ("bind -http-addr 127.0.0.1:1", "with -dns-addr, no agent"),
+        ("bind -dns-addr agent.example", "needs an IP address"),
+        ("bind -dns-addr 0.0.0.0", "wildcard"),
+        ("bind -dns-addr 10.0.0.1:0", "port 0"),
+        ("bind -dns-addr [fe80::1%2]:53", "needs no interface"),
+        ("bind -domain a\";b", "must consist of labels"),
+        ("bind -domain .", "must consist of labels"),
+        ("bind -reverse 10.0.0.0", "invalid CIDR address"),
+        ("bind -reverse 10.1.2.3/8", "begins at 10.0.0.0/8"),
+        ("bind -reverse ::/0", "all reverse names"),
+        ("resolv.conf -dns-addr ::1", "agent with -dns-port=53"),
+        (
+            "resolv.conf -dns-addr [::1]:53 -dns-addr [::2]:53 -dns-addr [::3]:53",
+            "room for 2 agents, 3 were given",
+        ),
+    ] {
+        assert_refused(&forward_config(arguments).await, reason);
+    }
+}
