@@ -17,7 +17,7 @@ use super::method::Read as _;
 use super::methods::health::NodeChecks;
 use super::server::{ReadMeta, Server};
 use super::views::READ_GAP;
-use super::wire::{HealthCheck, NodeRequest, QueryMeta, decode, encode, record};
+use super::wire::{HealthCheck, NodeRequest, QueryMeta, QueryOptions, decode, encode, record};
 use crate::clock;
 use crate::store::catalog::WatchKey;
 use crate::types::{CheckId, Consistency, Index, NodeName, RequestContext};
@@ -124,6 +124,10 @@ impl Replica<'_> {
             Self::Other(remote, address) => {
                 let request = encode(&NodeRequest {
                     node: node.as_str().into(),
+                    options: QueryOptions {
+                        filter: filter_for(id).into(),
+                        ..QueryOptions::default()
+                    },
                     ..NodeRequest::default()
                 });
                 let octets = remote
@@ -136,4 +140,16 @@ impl Replica<'_> {
             }
         }
     }
+}
+
+/// Makes a filter for one check, so that many drains at once do not each fetch all checks of the node.
+/// It is empty, and takes all, for an id that a raw string cannot hold.
+fn filter_for(id: &CheckId) -> String {
+    if id
+        .as_str()
+        .contains(|letter: char| letter == '`' || letter.is_control())
+    {
+        return String::new();
+    }
+    format!("CheckID == `{id}`")
 }

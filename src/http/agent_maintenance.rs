@@ -99,7 +99,10 @@ async fn switch(
     reason: Option<&str>,
 ) -> Result<CheckId, ApiError> {
     let unknown = || ApiError::not_found(format!("No service registered with ID {id:?}"));
-    let service = id.parse().map_err(|_| unknown())?;
+    // The id of the check has the registered spelling, whatever the request's is.
+    let state = app.local.state();
+    let service = id.parse().ok().and_then(|id| state.service(&id));
+    let service = service.ok_or_else(unknown)?.id.clone();
     let switched = app.local.service_maintenance(&service, kind, reason).await;
     switched.map_err(|error| match error {
         ChangeError::Refused(MaintenanceError::Unknown(_)) => unknown(),

@@ -85,7 +85,7 @@ async fn an_undo_before_the_first_registration_succeeds() {
 async fn bad_input_is_refused_and_drains_nothing() {
     let agent = start().await;
     for (arguments, text) in [
-        ("wbe/1", "No service registered with ID \"wbe/1\""),
+        ("wbe/1", "no instance with the id \"wbe/1\""),
         ("web/1 -wait 31s", "up to 30s"),
         ("web/1 -wait 0s", "above 0s"),
         ("web/1 -wait 2", "expected a duration"),

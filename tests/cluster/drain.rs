@@ -57,12 +57,12 @@ async fn a_server_that_lags_is_named_and_catches_up() {
     let drained = drain(agent, &[]).await;
     lagging.signal(Signal::SIGCONT);
 
-    let missing = format!("No confirmation within 2s from {}:8300.\n", lagging.ip);
-    drained.is(
-        2,
-        "Drained service: web (2 of 3 servers confirm)\n",
-        &missing,
+    let text = format!(
+        "The agent has the change of service web and passes it on, but no confirmation came within 2s \
+         from {}:8300.\n",
+        lagging.ip
     );
+    drained.is(2, "", &text);
     cluster.all_answer("web", &[]).await;
 }
 
@@ -83,4 +83,18 @@ async fn a_drain_and_its_end_by_a_registration_survive_a_crash_of_the_agent() {
         register(&client).await;
     }
     cluster.all_answer("web", &[client.ip]).await;
+}
+
+#[tokio::test]
+async fn servers_confirm_whatever_an_id_holds_and_however_it_is_spelled() {
+    let cluster = start(204).await;
+    let agent = &cluster.servers[0];
+    let address = format!("-http-addr={}:8500", agent.ip);
+    for id in ["Web", "a`b", "a\"b\\n", "a/b", "é b"] {
+        let body = json!({"Name": "web", "ID": id});
+        within(async || agent.put("/v1/agent/service/register", &body).await.is_ok()).await;
+        let id = id.to_ascii_uppercase();
+        let drained = herald(&["services", "drain", &address, "-wait=30s", &id]).await;
+        assert_eq!(drained.code, 0, "{drained:?}");
+    }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::anyhow;
 use itertools::Itertools as _;
 
 use crate::cli::connection::Connection;
@@ -50,44 +50,47 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
         !undo,
         encode(&wait)
     );
-    let (_, report): (_, DrainReport) =
-        match block_on(client.read(Method::PUT, &path, String::new()))? {
-            // A unit's first start comes before the registration.
-            Err(error) if undo && is_unknown_service(&error) => {
-                print(&format!(
-                    "Service is not registered, so not drained: {}\n",
-                    escape(&id)
-                ));
-                return Ok(());
-            }
-            answer => {
-                answer.with_context(|| format!("Error changing the drain of service {id:?}"))?
-            }
-        };
-
-    let done = if undo {
-        "Ended the drain of"
-    } else {
-        "Drained"
-    };
-    let (confirmed, all) = (
-        report.confirmed.len(),
-        report.confirmed.len() + report.unconfirmed.len(),
-    );
-    print(&format!(
-        "{done} service: {} ({confirmed} of {all} servers confirm)\n",
-        escape(&id)
-    ));
-    if all == 0 {
-        eprintln!("The agent knows no living server. It tells them when it does.");
-    } else if confirmed < all {
-        eprintln!(
-            "No confirmation within {wait} from {}.",
-            report.unconfirmed.iter().join(", ")
-        );
-    } else {
-        return Ok(());
+    match block_on(client.read(Method::PUT, &path, String::new()))? {
+        Ok((_, report)) => tell(&report, &escape(&id), undo, &wait),
+        // A unit's first start comes before the registration.
+        Err(error) if undo && is_unknown_service(&error) => {
+            print(&format!(
+                "Service is not registered, so not drained: {}\n",
+                escape(&id)
+            ));
+            Ok(())
+        }
+        Err(error) if is_unknown_service(&error) => {
+            let hint = "Ask the agent at which it is registered, with -http-addr.";
+            Err(anyhow!("This agent has no instance with the id {id:?}. {hint}").into())
+        }
+        Err(error) => Err(anyhow!(error)
+            .context(format!("Error changing the drain of service {id:?}"))
+            .into()),
     }
+}
+
+/// Prints whether all servers have confirmed, and fails if they have not.
+fn tell(report: &DrainReport, id: &str, undo: bool, wait: &str) -> Result<(), Exit> {
+    let reason = match (report.confirmed.len(), report.unconfirmed.as_slice()) {
+        (0, []) => "it knows no living server".to_owned(),
+        (all, []) => {
+            let done = if undo {
+                "Ended the drain of"
+            } else {
+                "Drained"
+            };
+            print(&format!(
+                "{done} service: {id} ({all} of {all} servers confirm)\n"
+            ));
+            return Ok(());
+        }
+        (_, servers) => format!(
+            "no confirmation came within {wait} from {}",
+            servers.iter().join(", ")
+        ),
+    };
+    eprintln!("The agent has the change of service {id} and passes it on, but {reason}.");
     Err(Exit::Code(UNCONFIRMED))
 }
 
