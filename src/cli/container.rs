@@ -24,8 +24,8 @@ const DIRECTORIES: [(&str, &str, &str); 2] = [
 /// Runs a command of herald, or another program, as the first process of a container.
 ///
 /// `agent` gets `-data-dir /consul/data` and `-config-dir /consul/config`, or the directories in
-/// `CONSUL_DATA_DIR` and `CONSUL_CONFIG_DIR`. No command means `agent -dev -client 0.0.0.0`. Signals are
-/// passed on, orphans are reaped, and the exit code is that of the command.
+/// `CONSUL_DATA_DIR` and `CONSUL_CONFIG_DIR`. No command means `agent -dev -client 0.0.0.0`. SIGHUP, SIGINT
+/// and SIGTERM are passed on, orphans are reaped, and the exit code is that of the command.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     /// The command or program, with its arguments.
