@@ -394,9 +394,9 @@ async fn where_few_sockets_may_be_open_one_address_leaves_places_to_others() {
     };
     let expected = Some([Some(288), Some(192)]);
     eventually(async || bounds().await == expected).await;
-    let log = server.log();
-    let told = "256 of agents and servers, 384 connections over HTTP and 128 over DNS";
-    assert!(log.contains(told) && log.contains("LimitNOFILE"), "{log}");
+    // The lines of the start follow the banner, and HTTP answers before that is printed.
+    let told = "256 of agents and servers, 384 connections over HTTP and 128 over DNS; LimitNOFILE";
+    eventually(async || server.log().contains(told)).await;
     server.put("/v1/agent/reload", &Value::Null).await.unwrap();
     assert_eq!(bounds().await, expected);
 }
