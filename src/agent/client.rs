@@ -1,5 +1,6 @@
 //! What a client agent has instead of a catalog of everything: the servers of its datacenter, as
-//! gossip knows them, and views of what DNS asks for.
+//! gossip knows them, and views of what DNS asks for. A server follows the other servers in the same way,
+//! to have them confirm a drain.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -58,25 +59,14 @@ pub(super) fn other_servers(
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Servers {
-    let (servers, own) = (
-        Servers::new(&config.calls, metrics, tasks),
-        config.api.address,
-    );
-    let followed = servers.clone();
-    follow(
-        lan,
-        config.identity.datacenter.clone(),
-        tasks,
-        move |found| {
-            let others: Vec<_> = found
-                .alive
-                .iter()
-                .copied()
-                .filter(|it| *it != own)
-                .collect();
-            followed.set(&others, &found.failed);
-        },
-    );
+    let servers = Servers::new(&config.calls, metrics, tasks);
+    let (followed, own) = (servers.clone(), config.api.address);
+    let datacenter = config.identity.datacenter.clone();
+    follow(lan, datacenter, tasks, move |found| {
+        let mut others = found.alive.clone();
+        others.retain(|address| *address != own);
+        followed.set(&others, &found.failed);
+    });
     servers
 }
 

@@ -7,23 +7,11 @@ use herald::clock;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-use crate::support::cluster::{Server, TestCluster, within};
+use crate::support::cluster::{PATIENT, Server, TestCluster, within};
 use crate::support::network::{Cut, Network};
-
-/// Gossip declares nobody dead within a test.
-const PATIENT: &str = "-hcl=gossip_lan { suspicion_mult = 100 }";
 
 /// The metric that counts doubted nodes.
 const DOUBTED: &str = "herald_catalog_nodes_doubted";
-
-async fn start(group: u8) -> TestCluster {
-    let mut cluster = TestCluster::empty(group);
-    for number in 1..=3 {
-        cluster.add(number, &["-bootstrap-expect=3", PATIENT]);
-    }
-    cluster.elects().await;
-    cluster
-}
 
 async fn register(agent: &Server, service: &str) {
     let body = json!({"Name": service, "Port": 80});
@@ -40,7 +28,7 @@ async fn nodes(agent: &Server, path: &str) -> Vec<String> {
 
 #[tokio::test]
 async fn who_dies_is_out_of_the_answers_before_gossip_knows_and_back_at_once() {
-    let cluster = start(63).await;
+    let cluster = TestCluster::patient(63).await;
     let mut one = cluster.client_with("c1", 11, &[PATIENT]);
     let two = cluster.client_with("c2", 12, &[PATIENT]);
     register(&one, "web").await;
@@ -76,7 +64,7 @@ async fn who_dies_is_out_of_the_answers_before_gossip_knows_and_back_at_once() {
 
 #[tokio::test]
 async fn the_only_instance_of_a_service_is_answered_while_its_agent_is_started_again() {
-    let cluster = start(64).await;
+    let cluster = TestCluster::patient(64).await;
     let mut one = cluster.client_with("c1", 11, &[PATIENT]);
     register(&one, "web").await;
     cluster.all_answer("web", &[one.ip]).await;
@@ -99,7 +87,7 @@ async fn the_only_instance_of_a_service_is_answered_while_its_agent_is_started_a
 
 #[tokio::test]
 async fn who_says_nothing_any_more_is_out_of_the_answers_once_most_servers_miss_it() {
-    let cluster = start(65).await;
+    let cluster = TestCluster::patient(65).await;
     let one = cluster.client_with("c1", 11, &[PATIENT]);
     let two = cluster.client_with("c2", 12, &[PATIENT]);
     register(&one, "web").await;

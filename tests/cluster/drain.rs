@@ -4,19 +4,7 @@ use nix::sys::signal::Signal;
 use serde_json::json;
 
 use crate::cli::{Finished, herald};
-use crate::support::cluster::{Server, TestCluster, within};
-
-/// Gossip declares nobody dead within a test.
-const PATIENT: &str = "-hcl=gossip_lan { suspicion_mult = 100 }";
-
-async fn start(group: u8) -> TestCluster {
-    let mut cluster = TestCluster::empty(group);
-    for number in 1..=3 {
-        cluster.add(number, &["-bootstrap-expect=3", PATIENT]);
-    }
-    cluster.elects().await;
-    cluster
-}
+use crate::support::cluster::{PATIENT, Server, TestCluster, within};
 
 async fn register(agent: &Server) {
     let body = json!({"Name": "web", "Port": 80});
@@ -30,7 +18,7 @@ async fn drain(agent: &Server, flags: &[&str]) -> Finished {
 
 #[tokio::test]
 async fn no_server_answers_an_instance_once_its_drain_has_returned() {
-    let cluster = start(201).await;
+    let cluster = TestCluster::patient(201).await;
     let client = cluster.client_with("c1", 11, &[PATIENT]);
     for agent in [&client, &cluster.servers[1]] {
         register(agent).await;
@@ -47,7 +35,7 @@ async fn no_server_answers_an_instance_once_its_drain_has_returned() {
 
 #[tokio::test]
 async fn a_server_that_lags_is_named_and_catches_up() {
-    let cluster = start(202).await;
+    let cluster = TestCluster::patient(202).await;
     let leader = cluster.elects().await;
     let (agent, lagging) = (&cluster.servers[leader], &cluster.servers[(leader + 1) % 3]);
     register(agent).await;
@@ -68,7 +56,7 @@ async fn a_server_that_lags_is_named_and_catches_up() {
 
 #[tokio::test]
 async fn a_drain_and_its_end_by_a_registration_survive_a_crash_of_the_agent() {
-    let cluster = start(203).await;
+    let cluster = TestCluster::patient(203).await;
     let mut client = cluster.client_with("c1", 11, &[PATIENT]);
     register(&client).await;
     cluster.all_answer("web", &[client.ip]).await;
@@ -87,7 +75,7 @@ async fn a_drain_and_its_end_by_a_registration_survive_a_crash_of_the_agent() {
 
 #[tokio::test]
 async fn servers_confirm_whatever_an_id_holds_and_however_it_is_spelled() {
-    let cluster = start(204).await;
+    let cluster = TestCluster::patient(204).await;
     let agent = &cluster.servers[0];
     let address = format!("-http-addr={}:8500", agent.ip);
     for id in ["Web", "a`b", "a\"b\\n", "a/b", "é b"] {

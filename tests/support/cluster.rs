@@ -37,6 +37,9 @@ pub(crate) const QUICK: &str = r#"{
     "performance": {"raft_multiplier": 1, "leave_drain_time": "3s", "rpc_hold_timeout": "3s"}
 }"#;
 
+/// With this flag, gossip declares nobody dead within a test.
+pub(crate) const PATIENT: &str = "-hcl=gossip_lan { suspicion_mult = 100 }";
+
 /// One server, running or not.
 pub(crate) struct Server {
     pub(crate) name: String,
@@ -364,6 +367,16 @@ impl TestCluster {
         let expect = format!("-bootstrap-expect={count}");
         for number in 1..=count {
             cluster.add(number, &[&expect]);
+        }
+        cluster.elects().await;
+        cluster
+    }
+
+    /// Starts three servers with [`PATIENT`], and waits until they have a leader.
+    pub(crate) async fn patient(group: u8) -> Self {
+        let mut cluster = Self::empty(group);
+        for number in 1..=3 {
+            cluster.add(number, &["-bootstrap-expect=3", PATIENT]);
         }
         cluster.elects().await;
         cluster
