@@ -8,7 +8,6 @@ use crate::config::Config;
 use crate::gossip::membership::Membership;
 use crate::metrics::Metrics;
 use crate::store;
-use crate::store::catalog;
 use crate::{dns, leader, raft};
 
 /// The way to shared state, and DNS, which answers from it.
@@ -48,7 +47,7 @@ pub(super) async fn open_server(
     }
     let freshness = Arc::new(dns::Freshness::new());
     let (writer, reader) = store::open_server();
-    catalog::figures::show(&reader, metrics);
+    store::figures::show(&reader, metrics);
     let leader = Arc::new(OnceLock::new());
     let behind = dns::Upstream::Leader(Arc::clone(&leader));
     let memory = (reader.clone(), Arc::clone(&freshness));

@@ -12,16 +12,24 @@ pub struct Names {
     pub(super) is_prefix: bool,
 }
 
+/// The number of a table, and the length of a prefix in it.
+pub(super) type PrefixShape = (u16, usize);
+
 impl Names {
-    /// Lists this name and each of its prefixes, so that waking takes a few lookups and no scan.
-    pub(super) fn enclosing(self) -> impl Iterator<Item = Self> {
-        let whole = self.clone();
-        let prefixes = (0..=self.text.len()).map(move |length| Self {
-            table: self.table,
+    /// Gives the table and the length of a prefix; `None` for one name.
+    pub(super) fn shape(&self) -> Option<PrefixShape> {
+        self.is_prefix.then_some((self.table, self.text.len()))
+    }
+
+    /// Lists this name and its prefixes of the given shapes, so that waking takes a few lookups.
+    pub(super) fn enclosing(&self, shapes: &[PrefixShape]) -> impl Iterator<Item = Self> {
+        let fits = |(table, length): &&_| *table == self.table && *length <= self.text.len();
+        let prefixes = shapes.iter().filter(fits).map(|&(table, length)| Self {
+            table,
             text: self.text.slice(..length),
             is_prefix: true,
         });
-        prefixes.chain([whole])
+        prefixes.chain([self.clone()])
     }
 }
 
@@ -44,6 +52,11 @@ pub(super) enum Stop<R> {
 }
 
 impl<R> Stop<R> {
+    /// Stops with the refusal of one table.
+    pub(super) fn refused(refusal: impl Into<R>) -> Self {
+        Self::Refused(refusal.into())
+    }
+
     /// Turns the refusal of one table into that of any.
     pub(super) fn widen<Any: From<R>>(self) -> Stop<Any> {
         match self {

@@ -2,7 +2,7 @@
 //!
 //! A table has a folder, and some lines in this file. Its type has `apply` for its own operations, and
 //! `react` if it follows another table. The arguments of `apply` say which tables it reads; it refuses
-//! before it changes anything. The other files here name no table.
+//! before it changes anything. But for `figures`, the other files here name no table.
 //!
 //! **Invariant**: applying reads no clock, random source or file, so all servers reach the same state.
 
@@ -10,10 +10,14 @@ pub mod catalog;
 mod change;
 mod command;
 pub mod coordinate;
+pub mod figures;
+pub mod kv;
 mod reader;
+pub mod session;
 pub mod snapshot;
 pub mod stored;
 mod table;
+pub mod txn;
 mod watch;
 mod writer;
 
@@ -23,9 +27,11 @@ use derive_more::From;
 use serde::{Deserialize, Serialize};
 
 // The catalog brings the projection of a state for DNS, and the first sections of a snapshot.
+use self::catalog::NodeEvent;
 use self::catalog::index::DnsIndex as Projection;
 use self::catalog::snapshot::{self as first_sections, NodeAnnex};
-use self::change::{At, Broken, Stop};
+use self::change::{At, Broken, PrefixShape, Stop};
+use self::session::SessionId;
 use self::stored::{Decoder, Record, StoredError};
 use self::table::AnyTable;
 use crate::types::Index;
@@ -34,14 +40,14 @@ pub use self::catalog::{open_client, open_server};
 pub use self::change::Names;
 pub use self::command::{Command, Outcome, UnknownKind};
 pub use self::reader::Reader;
-pub use self::table::{Row, Table};
+pub use self::table::{Row, Table, Value};
 pub use self::watch::Watcher;
 pub use self::writer::{Corrupt, Recovery, Writer};
 
 /// Newest kind of operation that this release can apply. Servers tell it to each other by gossip.
 ///
 /// Kinds count up, and no number is used twice. New tables and new operations take numbers from 16 on.
-pub const KIND_NEWEST: u16 = 6;
+pub const KIND_NEWEST: u16 = 19;
 
 /// All tables at one index. A clone shares the rows.
 #[derive(Clone, Debug, Default)]
@@ -51,6 +57,10 @@ pub struct State {
     pub catalog: Arc<catalog::Catalog>,
     /// The places of nodes in the network.
     pub coordinates: coordinate::Coordinates,
+    /// Keys with their values and locks.
+    pub keys: kv::Keys,
+    /// The sessions that hold locks.
+    pub sessions: session::Sessions,
 }
 
 /// One change of one table.
@@ -61,6 +71,16 @@ pub enum Operation {
     Catalog(catalog::Operation),
     /// Sets the coordinates of nodes.
     Coordinate(Vec<coordinate::Location>),
+    /// Changes a key, or a tree of keys.
+    #[from]
+    Key(kv::Operation),
+    /// Ends lock-delays, each named by its key and the index that began it.
+    EndLockDelays(Vec<(Arc<str>, Index)>),
+    /// Creates or ends a session.
+    #[from]
+    Session(session::Operation),
+    /// Reads and changes keys and the catalog, all or nothing.
+    Transaction(Vec<txn::Step>),
 }
 
 /// The result of an operation that has one. Servers send it to each other: only append variants.
@@ -68,6 +88,8 @@ pub enum Operation {
 pub enum Reply {
     /// Whether the condition of a check-and-set held.
     Condition(bool),
+    /// The results of a transaction.
+    Transaction(txn::Results),
 }
 
 /// The reason why a table refuses an operation. Only append variants, as with [`Reply`].
@@ -76,6 +98,12 @@ pub enum Reply {
 pub enum Refusal {
     /// The catalog refuses.
     Catalog(#[from] catalog::Refusal),
+    /// A condition on a key does not hold.
+    Key(#[from] kv::Refusal),
+    /// A session cannot be created.
+    Session(#[from] session::Refusal),
+    /// Steps of a transaction fail.
+    Transaction(#[from] txn::Refusal),
 }
 
 /// The part of the state that a long poll can see.
@@ -87,12 +115,25 @@ pub enum Scope {
     Names(Names),
 }
 
+impl Scope {
+    fn shape(&self) -> Option<PrefixShape> {
+        match self {
+            Self::Catalog(_) => None,
+            Self::Names(names) => names.shape(),
+        }
+    }
+}
+
 impl Operation {
     /// Gives the number by which a server knows whether it can apply the operation.
     pub fn kind(&self) -> u16 {
         match self {
             Self::Catalog(operation) => operation.kind(),
             Self::Coordinate(_) => coordinate::KIND,
+            Self::Key(_) => kv::KIND,
+            Self::EndLockDelays(_) => kv::KIND_END_DELAYS,
+            Self::Session(_) => session::KIND,
+            Self::Transaction(_) => txn::KIND,
         }
     }
 
@@ -100,12 +141,20 @@ impl Operation {
         match self {
             Self::Catalog(operation) => operation.put_fields(fields),
             Self::Coordinate(locations) => fields.required(locations),
+            Self::Key(operation) => fields.required(operation),
+            Self::EndLockDelays(delays) => fields.required(delays),
+            Self::Session(operation) => fields.required(operation),
+            Self::Transaction(steps) => fields.required(steps),
         }
     }
 
     fn take_fields(kind: u16, fields: &mut Decoder<'_>) -> Result<Self, StoredError> {
         match kind {
             coordinate::KIND => fields.required().map(Self::Coordinate),
+            kv::KIND => fields.required().map(Self::Key),
+            kv::KIND_END_DELAYS => fields.required().map(Self::EndLockDelays),
+            session::KIND => fields.required().map(Self::Session),
+            txn::KIND => fields.required().map(Self::Transaction),
             _ => catalog::Operation::take_fields(kind, fields).map(Self::Catalog),
         }
     }
@@ -117,6 +166,14 @@ impl Operation {
         };
         operation.reduce_to(newest);
         !operation.is_beyond(newest)
+    }
+
+    /// Counts the changes that happen one after the other, and may each be refused.
+    fn steps(&self) -> usize {
+        match self {
+            Self::Transaction(steps) => steps.len(),
+            _ => 1,
+        }
     }
 
     /// Whether the operation can only refuse, and never changes anything.
@@ -142,14 +199,17 @@ impl State {
         }
     }
 
-    /// Lists each [`Table`], by ascending number.
+    /// Lists each [`Table`].
     fn tables(&self) -> impl Iterator<Item = &dyn AnyTable> {
         let Self {
             applied: _,
             catalog: _,
             coordinates,
+            keys,
+            sessions,
         } = self;
-        [coordinates as &dyn AnyTable].into_iter()
+        let single = [coordinates as &dyn AnyTable].into_iter();
+        single.chain(keys.tables()).chain(sessions.tables())
     }
 
     fn tables_mut(&mut self) -> impl Iterator<Item = &mut dyn AnyTable> {
@@ -157,8 +217,11 @@ impl State {
             applied: _,
             catalog: _,
             coordinates,
+            keys,
+            sessions,
         } = self;
-        [coordinates as &mut dyn AnyTable].into_iter()
+        let single = [coordinates as &mut dyn AnyTable].into_iter();
+        single.chain(keys.tables_mut()).chain(sessions.tables_mut())
     }
 
     /// Gives the table whose rows stand with their nodes in a snapshot.
@@ -181,23 +244,49 @@ impl State {
             index: self.applied,
             changed: &mut changes.names,
         };
-        let reply = match operation {
+        match operation {
             Operation::Catalog(operation) => {
                 let catalog = Arc::make_mut(&mut self.catalog);
                 let changes = &mut changes.catalog;
                 let applied = catalog.apply(operation, at.index, &published.catalog, changes);
                 applied.map_err(Stop::widen)?;
-                None
             }
             Operation::Coordinate(locations) => {
                 self.coordinates.apply(locations, &self.catalog, at);
-                None
             }
-        };
-        for event in changes.catalog.events.drain(..) {
-            self.coordinates.react(&event, at);
+            Operation::Key(operation) => {
+                let applied = self.keys.apply(operation, &self.sessions, at);
+                applied.map_err(Stop::refused)?;
+            }
+            Operation::EndLockDelays(delays) => self.keys.end_delays(&delays, at),
+            Operation::Session(session::Operation::Create(session)) => {
+                let created = self.sessions.create(*session, &self.catalog, at);
+                created.map_err(Stop::refused)?;
+            }
+            Operation::Session(session::Operation::End(id)) => self.end_session(id, at),
+            Operation::Transaction(steps) => {
+                let results = txn::apply(self, steps, published, changes).map_err(Stop::widen)?;
+                return Ok(Some(Reply::Transaction(results)));
+            }
         }
-        Ok(reply)
+        for event in changes.catalog.events.drain(..) {
+            self.react(&event, at);
+        }
+        Ok(None)
+    }
+
+    fn react(&mut self, event: &NodeEvent, at: &mut At<'_>) {
+        self.coordinates.react(event, at);
+        for id in self.sessions.ended_by(event) {
+            self.end_session(id, at);
+        }
+    }
+
+    /// Removes a session, if it is there, and has the tables react that hold something for it.
+    fn end_session(&mut self, id: SessionId, at: &mut At<'_>) {
+        if let Some(session) = self.sessions.remove(id, at) {
+            self.keys.free(&session, at);
+        }
     }
 
     /// Brings `projection` from the state `published` to this one.
@@ -229,16 +318,4 @@ impl State {
 struct Changes {
     catalog: catalog::Changes,
     names: Vec<Names>,
-}
-
-impl Changes {
-    /// Lists the scopes that may see a change, some of them several times.
-    fn into_scopes(self) -> impl Iterator<Item = Scope> {
-        let names = self.names.into_iter().flat_map(Names::enclosing);
-        self.catalog
-            .keys
-            .into_iter()
-            .map(Scope::Catalog)
-            .chain(names.map(Scope::Names))
-    }
 }

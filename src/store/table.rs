@@ -1,12 +1,13 @@
 //! A table with one value for each name. It brings indexes, wake-ups and its section of a snapshot.
 //!
-//! A removed name leaves no tombstone. The table keeps only the index of its last removal, which then
-//! counts for every missing name and every prefix. So no index goes back, and memory stays bounded.
-//! A removal still wakes only the long polls of that name and of its prefixes.
+//! A table remembers its newest removals by name, as tombstones. For all older ones it keeps one index,
+//! which counts for every missing name and every prefix. So no index goes back, and memory stays bounded.
+//! A removal wakes only the long polls of that name and of its prefixes.
 
 use std::io;
 use std::ops::Bound::{Included, Unbounded};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use imbl::OrdMap;
@@ -16,18 +17,23 @@ use super::change::{At, Names};
 use super::stored::{Decoder, Record, Stored, StoredError};
 use crate::types::Index;
 
+/// Octets of memory that a row takes besides its name and its value's [`Value::heap_octets`].
+const ROW_OCTETS: u64 = 192;
+
 /// Values by name. `NUMBER` names the table in scopes and snapshots, and is never used twice.
 #[derive(Clone, Debug, SmartDefault)]
-pub struct Table<const NUMBER: u16, V> {
-    pub(super) rows: OrdMap<Arc<str>, Arc<Row<V>>>,
+pub struct Table<const NUMBER: u16, V, const TOMBSTONES_MAX: usize = 0> {
+    rows: OrdMap<Arc<str>, Arc<Row<V>>>,
+    tombstones: OrdMap<Arc<str>, Index>,
     /// Index of the last change.
     pub(super) changed: Index,
-    /// Index of the last removal.
+    /// Index of the last removal that has no tombstone.
     pub(super) removed: Index,
+    octets: u64,
 }
 
 /// A value of a [`Table`].
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Row<V> {
     /// The value.
     pub value: V,
@@ -35,7 +41,23 @@ pub struct Row<V> {
     pub modify_index: Index,
 }
 
-impl<const NUMBER: u16, V> Table<NUMBER, V> {
+/// A type that a [`Table`] can hold.
+pub trait Value {
+    /// Counts the octets of its texts and lists.
+    fn heap_octets(&self) -> usize {
+        0
+    }
+}
+
+impl Value for () {}
+impl Value for Duration {}
+
+/// Estimates the memory of a row whose name and value have this many octets. All servers agree on it.
+pub(super) fn row_octets(octets: usize) -> u64 {
+    ROW_OCTETS + octets as u64
+}
+
+impl<const NUMBER: u16, V: Value, const TOMBSTONES_MAX: usize> Table<NUMBER, V, TOMBSTONES_MAX> {
     /// Names one row, for a long poll.
     pub fn one(name: &str) -> Names {
         Names {
@@ -60,38 +82,75 @@ impl<const NUMBER: u16, V> Table<NUMBER, V> {
 
     /// Lists the rows whose names begin with `prefix`, in order.
     pub fn list<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a str, &'a Row<V>)> {
-        let rows = self.rows.range::<_, str>((Included(prefix), Unbounded));
-        rows.map(|(name, row)| (&**name, &**row))
-            .take_while(move |(name, _)| name.starts_with(prefix))
+        range(&self.rows, prefix).map(|(name, row)| (name, &**row))
+    }
+
+    /// Counts the rows.
+    pub fn count(&self) -> usize {
+        self.rows.len()
+    }
+
+    /// Estimates the memory of the rows, in octets.
+    pub fn octets(&self) -> u64 {
+        self.octets
     }
 
     /// Adds or replaces a row.
     pub(super) fn put(&mut self, name: &str, value: V, at: &mut At<'_>) {
+        // The row's index is higher than that of its tombstone. A miss of `remove` would copy nodes.
+        if self.tombstones.contains_key(name) {
+            self.tombstones.remove(name);
+        }
         self.restore(name, value, at.index);
         self.note(name, at);
     }
 
     /// Removes a row, if it is there.
     pub(super) fn remove(&mut self, name: &str, at: &mut At<'_>) {
-        if self.rows.remove(name).is_some() {
-            self.removed = at.index;
-            self.note(name, at);
+        let Some((name, row)) = self.rows.remove_with_key(name) else {
+            return;
+        };
+        self.octets -= row_octets(name.len() + row.value.heap_octets());
+        self.note(&name, at);
+        self.tombstones.insert(name, at.index);
+        if self.tombstones.len() > TOMBSTONES_MAX {
+            self.forget_older_half();
         }
     }
 
     /// Adds a row of a snapshot.
     pub(super) fn restore(&mut self, name: &str, value: V, modify_index: Index) {
+        self.octets += row_octets(name.len() + value.heap_octets());
         let row = Row {
             value,
             modify_index,
         };
-        self.rows.insert(name.into(), Arc::new(row));
+        if let Some(old) = self.rows.insert(name.into(), Arc::new(row)) {
+            self.octets -= row_octets(name.len() + old.value.heap_octets());
+        }
+    }
+
+    /// Drops many tombstones at once: each time, the index of all missing names and prefixes may rise.
+    fn forget_older_half(&mut self) {
+        let mut indexes: Vec<_> = self.tombstones.values().copied().collect();
+        self.removed = *indexes.select_nth_unstable(TOMBSTONES_MAX / 2).1;
+        let all = std::mem::take(&mut self.tombstones).into_iter();
+        self.tombstones = all.filter(|(_, index)| *index > self.removed).collect();
     }
 
     fn note(&mut self, name: &str, at: &mut At<'_>) {
         self.changed = at.index;
         at.changed.push(Self::one(name));
     }
+}
+
+fn range<'a, V>(
+    map: &'a OrdMap<Arc<str>, V>,
+    prefix: &'a str,
+) -> impl Iterator<Item = (&'a str, &'a V)> {
+    let all = map.range::<_, str>((Included(prefix), Unbounded));
+    all.map(|(name, value)| (&**name, value))
+        .take_while(move |(name, _)| name.starts_with(prefix))
 }
 
 /// Takes one entry of a snapshot, as a function that writes its fields.
@@ -111,29 +170,37 @@ pub(super) trait AnyTable {
     fn load(&mut self, entry: &mut Decoder<'_>) -> Result<(), StoredError>;
 }
 
-impl<const NUMBER: u16, V: Stored> AnyTable for Table<NUMBER, V> {
+impl<const NUMBER: u16, V: Value + Stored, const TOMBSTONES_MAX: usize> AnyTable
+    for Table<NUMBER, V, TOMBSTONES_MAX>
+{
     fn number(&self) -> u16 {
         NUMBER
     }
 
     fn index_of(&self, names: &Names) -> Index {
-        match str::from_utf8(&names.text)
-            .ok()
-            .filter(|_| names.table == NUMBER)
-        {
-            None => Index::ZERO,
-            Some("") if names.is_prefix => self.changed,
-            Some(prefix) if names.is_prefix => self
-                .list(prefix)
-                .map(|(_, row)| row.modify_index)
-                .fold(self.removed, Index::max),
-            Some(name) => self.get(name).map_or(self.removed, |row| row.modify_index),
+        if names.table != NUMBER {
+            return Index::ZERO;
         }
+        let text = str::from_utf8(&names.text).unwrap_or_default();
+        if !names.is_prefix {
+            let removed = || self.tombstones.get(text).copied().unwrap_or(self.removed);
+            return self.get(text).map_or_else(removed, |row| row.modify_index);
+        }
+        if text.is_empty() {
+            return self.changed;
+        }
+        let removals = range(&self.tombstones, text).map(|(_, index)| *index);
+        let changes = self.list(text).map(|(_, row)| row.modify_index);
+        changes.chain(removals).fold(self.removed, Index::max)
     }
 
     fn save(&self, out: &mut EntrySink<'_>) -> io::Result<()> {
         if self.changed != Index::ZERO {
-            out(&|fields| fields.required(&(self.changed, self.removed)))?;
+            let tombstones: Vec<_> = self.tombstones.clone().into_iter().collect();
+            out(&|fields| {
+                fields.required(&(self.changed, self.removed));
+                fields.field(&tombstones);
+            })?;
         }
         self.rows.iter().try_for_each(|(name, row)| {
             out(&|fields| {
@@ -148,6 +215,7 @@ impl<const NUMBER: u16, V: Stored> AnyTable for Table<NUMBER, V> {
         entry.record("octets after the last field of a row", |fields| {
             if self.changed == Index::ZERO {
                 (self.changed, self.removed) = fields.required()?;
+                self.tombstones = fields.field::<Vec<(Arc<str>, Index)>>()?.into();
             } else {
                 self.restore(fields.text()?, fields.required()?, fields.required()?);
             }
@@ -162,6 +230,8 @@ mod tests {
     use crate::store::stored::Encoder;
 
     type Numbers = Table<16, u64>;
+
+    impl Value for u64 {}
 
     /// Puts `a/1`, `a/2`, `b` and `a` at the indexes 1 to 4.
     fn filled() -> Numbers {
@@ -182,7 +252,11 @@ mod tests {
                 changed: &mut changed,
             },
         );
-        changed.into_iter().flat_map(Names::enclosing).collect()
+        let shapes = [(15, 1), (16, 0), (16, 1), (16, 2), (16, 3), (16, 4)];
+        changed
+            .iter()
+            .flat_map(|it| it.enclosing(&shapes))
+            .collect()
     }
 
     #[test]
@@ -214,6 +288,23 @@ mod tests {
                 .all(|names| table.index_of(names) == Index(9))
         );
         assert_eq!(table.index_of(&Numbers::one("a/1")), Index(1));
+    }
+
+    #[test]
+    fn a_removal_moves_no_other_index_until_its_tombstone_is_dropped() {
+        type Remembering = Table<16, u64, 4>;
+        let (mut table, changed) = (Remembering::default(), &mut Vec::new());
+        let mut seen = Vec::new();
+        for number in 1..=8 {
+            let (name, index) = (format!("a/{number}"), Index(number));
+            table.put(&name, 0, &mut At { index, changed });
+            table.remove(&name, &mut At { index, changed });
+            assert_eq!(table.index_of(&Remembering::below("a/")), index);
+            seen.push(table.index_of(&Remembering::below("b")).0);
+        }
+        assert_eq!(seen, [0, 0, 0, 0, 3, 3, 3, 6]);
+        assert_eq!(table.index_of(&Remembering::one("a/1")), Index(6));
+        assert_eq!((table.tombstones.len(), table.octets()), (2, 0));
     }
 
     #[test]

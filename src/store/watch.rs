@@ -5,17 +5,23 @@
 //! its owner reads the state: a change is either in the state that was read, or wakes. (Both sides
 //! go through the lock of the key's shard, which orders them.)
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use dashmap::DashMap;
 use tokio::sync::Notify;
 
 use super::Scope;
+use super::change::PrefixShape;
 
 /// The keys that have watchers.
 #[derive(Debug, Default)]
-pub(super) struct Watches(DashMap<Scope, Arc<WaitList>>);
+pub(super) struct Watches {
+    lists: DashMap<Scope, Arc<WaitList>>,
+    /// Counts the watchers of prefixes. A changed name is looked up only with these lengths.
+    shapes: Mutex<BTreeMap<PrefixShape, usize>>,
+}
 
 #[derive(Debug, Default)]
 struct WaitList {
@@ -27,8 +33,11 @@ struct WaitList {
 impl Watches {
     /// Registers a wait.
     pub(super) fn watch(self: &Arc<Self>, key: &Scope) -> Watcher {
+        if let Some(shape) = key.shape() {
+            *self.lock_shapes().entry(shape).or_default() += 1;
+        }
         let waiting = {
-            let entry = self.0.entry(key.clone()).or_default();
+            let entry = self.lists.entry(key.clone()).or_default();
             // Counted under the shard's lock, so that the entry is not removed in between.
             entry.watchers.fetch_add(1, Ordering::Relaxed);
             Arc::clone(&entry)
@@ -43,7 +52,7 @@ impl Watches {
 
     /// Wakes the watchers of `key` if it has `moved`, which is called only if there are any.
     pub(super) fn wake_if(&self, key: &Scope, moved: impl FnOnce(&Scope) -> bool) {
-        let waiting = self.0.get(key).map(|entry| Arc::clone(&entry));
+        let waiting = self.lists.get(key).map(|entry| Arc::clone(&entry));
         if let Some(waiting) = waiting.filter(|_| moved(key)) {
             waiting.changes.fetch_add(1, Ordering::Release);
             waiting.changed.notify_waiters();
@@ -52,17 +61,26 @@ impl Watches {
 
     /// Whether there is no watcher.
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.lists.is_empty()
     }
 
     /// Lists all watched keys, for a change whose extent is not known.
     pub(super) fn keys(&self) -> Vec<Scope> {
-        self.0.iter().map(|entry| entry.key().clone()).collect()
+        self.lists.iter().map(|entry| entry.key().clone()).collect()
+    }
+
+    /// Lists the shapes of the watched prefixes.
+    pub(super) fn shapes(&self) -> Vec<PrefixShape> {
+        self.lock_shapes().keys().copied().collect()
+    }
+
+    fn lock_shapes(&self) -> MutexGuard<'_, BTreeMap<PrefixShape, usize>> {
+        self.shapes.lock().expect("no holder panics")
     }
 
     #[cfg(test)]
     pub(super) fn len(&self) -> usize {
-        self.0.len()
+        self.lists.len()
     }
 }
 
@@ -97,7 +115,13 @@ impl Drop for Watcher {
         self.waiting.watchers.fetch_sub(1, Ordering::Relaxed);
         let unused =
             |_: &Scope, waiting: &mut Arc<WaitList>| waiting.watchers.load(Ordering::Relaxed) == 0;
-        self.watches.0.remove_if_mut(&self.key, unused);
+        self.watches.lists.remove_if_mut(&self.key, unused);
+        if let Some(shape) = self.key.shape() {
+            let mut shapes = self.watches.lock_shapes();
+            if let Some(count @ 2..) = shapes.remove(&shape) {
+                shapes.insert(shape, count - 1);
+            }
+        }
     }
 }
 

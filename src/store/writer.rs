@@ -10,10 +10,10 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 
-use super::change::{Broken, Stop};
+use super::change::{Broken, Names, Stop};
 use super::command::{Command, Outcome};
 use super::reader::{Publication, Reader};
-use super::{Changes, Projection, Scope, State};
+use super::{Changes, Operation, Projection, Scope, State};
 use crate::types::Index;
 
 /// A broken invariant while applying: a bug or a damaged log, never a user's mistake. Nothing of
@@ -76,7 +76,9 @@ impl Writer {
         let before = self.publish(&changes)?;
         // A watcher that registers after this look loads the state that was just published.
         if !self.shared.watches.is_empty() {
-            self.wake(&before, changes.into_scopes().collect::<HashSet<_>>());
+            let keys = changes.catalog.keys.into_iter().map(Scope::Catalog);
+            self.wake(&before, keys.collect::<HashSet<_>>());
+            self.wake_names(&changes.names);
         }
         Ok(outcomes)
     }
@@ -129,8 +131,9 @@ impl Writer {
         self.state.applied = index;
         // One operation refuses before it changes anything; several need a way back.
         let changing = command.operations.iter().skip_while(|it| it.is_guard());
-        let before = (changing.count() > 1).then(|| self.state.clone());
-        let mut replies = Vec::new();
+        let steps: usize = changing.map(Operation::steps).sum();
+        let before = (steps > 1).then(|| self.state.clone());
+        let (noted, mut replies) = (changes.names.len(), Vec::new());
         for operation in command.operations {
             match self.state.apply(operation, &self.published, changes) {
                 Ok(reply) => replies.extend(reply),
@@ -138,6 +141,7 @@ impl Writer {
                 Err(Stop::Refused(refusal)) => {
                     if let Some(before) = before {
                         self.state = before;
+                        changes.names.truncate(noted);
                     }
                     return Ok(Outcome::Refused(refusal));
                 }
@@ -170,6 +174,16 @@ impl Writer {
         let moved = |scope: &Scope| before.index_of(scope) != self.published.index_of(scope);
         for scope in scopes {
             self.shared.watches.wake_if(&scope, moved);
+        }
+    }
+
+    /// Wakes the watchers of changed names and of their prefixes, each once. It compares no indexes:
+    /// that of a prefix takes a scan.
+    fn wake_names(&self, changed: &[Names]) {
+        let (watches, mut woken) = (&self.shared.watches, HashSet::new());
+        let shapes = watches.shapes();
+        for names in changed.iter().flat_map(|name| name.enclosing(&shapes)) {
+            watches.wake_if(&names.into(), |scope| woken.insert(scope.clone()));
         }
     }
 }

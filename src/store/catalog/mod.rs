@@ -2,7 +2,6 @@
 //!
 //! **Invariant**: no map guard leaves this module; lookups return `Arc`s of immutable views.
 
-pub mod figures;
 pub mod fragment;
 pub mod index;
 pub(super) mod snapshot;

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::store::stored::{Decoder, Record, Stored as _, StoredError};
+use crate::store::stored::{Decoder, Encoder, Record, Stored, StoredError};
 use crate::types::{Check, CheckId, Node, NodeId, NodeName, Service, ServiceId};
 
 /// One change.
@@ -138,20 +138,7 @@ impl Operation {
                 fields.field(&registration.service);
                 fields.field(&registration.checks);
             }
-            Self::Deregister(Deregistration::Node(node)) => {
-                fields.required(&0_u16);
-                fields.required(node);
-            }
-            Self::Deregister(Deregistration::Service(node, id)) => {
-                fields.required(&1_u16);
-                fields.required(node);
-                fields.required(id);
-            }
-            Self::Deregister(Deregistration::Check(node, id)) => {
-                fields.required(&2_u16);
-                fields.required(node);
-                fields.required(id);
-            }
+            Self::Deregister(entry) => fields.required(entry),
             Self::Own(node, id) => {
                 fields.required(node);
                 fields.required(id);
@@ -169,7 +156,7 @@ impl Operation {
     ) -> Result<Self, StoredError> {
         match kind {
             1 | Self::WITH_REST => registration(fields),
-            2 => deregistration(fields).map(Self::Deregister),
+            2 => fields.required().map(Self::Deregister),
             Self::OWN => Ok(Self::Own(fields.required()?, fields.required()?)),
             Self::DOUBT => Ok(Self::Doubt(fields.required()?, fields.required()?)),
             _ => Err(fields.malformed("no operation has this kind")),
@@ -186,15 +173,25 @@ fn registration(fields: &mut Decoder<'_>) -> Result<Operation, StoredError> {
     })))
 }
 
-fn deregistration(fields: &mut Decoder<'_>) -> Result<Deregistration, StoredError> {
-    let what = u16::take(fields)?;
-    let node = fields.required()?;
-    Ok(match what {
-        0 => Deregistration::Node(node),
-        1 => Deregistration::Service(node, fields.required()?),
-        2 => Deregistration::Check(node, fields.required()?),
-        number => return Err(StoredError::newer("kind of deregistration", number)),
-    })
+impl Stored for Deregistration {
+    fn put(&self, out: &mut Encoder) {
+        let node = self.node().clone();
+        match self {
+            Self::Node(_) => (0_u16, node).put(out),
+            Self::Service(_, id) => ((1_u16, node), id.clone()).put(out),
+            Self::Check(_, id) => ((2_u16, node), id.clone()).put(out),
+        }
+    }
+
+    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        let (what, node): (u16, _) = from.required()?;
+        Ok(match what {
+            0 => Self::Node(node),
+            1 => Self::Service(node, from.required()?),
+            2 => Self::Check(node, from.required()?),
+            number => return Err(StoredError::newer("kind of deregistration", number)),
+        })
+    }
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use super::catalog::snapshot::NodeAnnex;
 use super::catalog::{Catalog, NodeEvent};
 use super::change::{At, Names};
 use super::stored::{Decoder, Encoder, Record, Stored, StoredError, record};
-use super::table::{Row, Table};
+use super::table::{Row, Table, Value};
 use crate::types::{Coordinate, NodeName};
 
 /// Kind of the operation, and number of the table. Snapshots have its rows with their nodes.
@@ -23,6 +23,8 @@ pub struct Location {
     /// Its coordinate, kept as it is and never computed with while applying.
     pub coordinate: Coordinate,
 }
+
+impl Value for Location {}
 
 impl super::State {
     /// Gives a function that estimates the round-trip time from `origin` to a node.
@@ -69,6 +71,7 @@ impl Coordinates {
                     self.remove(&key(from), at);
                 }
             }
+            NodeEvent::CheckLost(..) => {}
         }
     }
 

@@ -14,6 +14,8 @@ use std::panic::resume_unwind;
 use std::sync::mpsc;
 use std::thread;
 
+use itertools::Itertools as _;
+
 use self::chunks::{ChunkReader, ChunkWriter, END, Section};
 pub use self::error::SnapshotError;
 use self::error::{EntryError, SHORT};
@@ -32,7 +34,8 @@ const OWN_SECTION: Section = 16;
 pub fn write(state: &State, out: &mut impl io::Write) -> io::Result<()> {
     let mut chunks = ChunkWriter::start(out)?;
     let mut counts = first_sections::write(state, &mut chunks)?;
-    for table in state.tables().filter(|table| table.number() >= OWN_SECTION) {
+    let later = state.tables().filter(|table| table.number() >= OWN_SECTION);
+    for table in later.sorted_by_key(|table| table.number()) {
         table.save(&mut |fill| {
             counts.later += 1;
             chunks.entry(table.number(), fill)

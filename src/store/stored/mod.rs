@@ -18,7 +18,7 @@ use bytes::Bytes;
 
 use super::{Command, KIND_NEWEST, Operation};
 
-pub(super) use octets::{Decoder, Encoder, Record, Stored, record};
+pub(super) use octets::{Decoder, Encoder, Record, Stored, numbered, record, stored_as};
 
 /// Format of the frame around a command.
 const FORMAT: u16 = 1;

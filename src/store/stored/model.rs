@@ -12,7 +12,7 @@ use crate::types::{
 };
 
 use super::StoredError;
-use super::octets::{Decoder, Encoder, Stored, record, stored_as};
+use super::octets::{Decoder, Encoder, Stored, numbered, record, stored_as};
 
 macro_rules! name {
     ($($type:ty, $wrong:literal;)*) => { $(
@@ -34,25 +34,6 @@ name! {
     CheckId, "not an id of a check";
 }
 
-/// Types whose values are numbered.
-macro_rules! numbered {
-    ($type:ty, $what:literal: $($number:literal = $value:ident),*) => {
-        impl Stored for $type {
-            fn put(&self, out: &mut Encoder) {
-                let number: u16 = match self {
-                    $(Self::$value => $number,)*
-                };
-                number.put(out);
-            }
-            fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-                match u16::take(from)? {
-                    $($number => Ok(Self::$value),)*
-                    number => Err(StoredError::Newer { what: $what, number: number.into() }),
-                }
-            }
-        }
-    };
-}
 numbered!(Status, "status of a check": 0 = Passing, 1 = Warning, 2 = Critical);
 numbered!(
     CheckType, "type of a check":

@@ -61,7 +61,27 @@ macro_rules! stored_as {
     };
 }
 
-pub(in crate::store) use {record, stored_as};
+/// Stores the variants of an enum as these numbers.
+macro_rules! numbered {
+    ($type:ty, $what:literal: $($number:literal = $value:ident),*) => {
+        impl Stored for $type {
+            fn put(&self, out: &mut Encoder) {
+                let number: u16 = match self {
+                    $(Self::$value => $number,)*
+                };
+                number.put(out);
+            }
+            fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+                match u16::take(from)? {
+                    $($number => Ok(Self::$value),)*
+                    number => Err(StoredError::Newer { what: $what, number: number.into() }),
+                }
+            }
+        }
+    };
+}
+
+pub(in crate::store) use {numbered, record, stored_as};
 
 /// Collects the octets of values.
 #[derive(Debug, Default)]
@@ -347,6 +367,27 @@ impl<const N: usize> Stored for [u8; N] {
 stored_as!(u128, [u8; 16], |it| it.to_le_bytes(), Self::from_le_bytes);
 stored_as!(f64, [u8; 8], |it| it.to_le_bytes(), Self::from_le_bytes);
 stored_as!(Index, u64, |index| index.0, Self);
+
+/// Octets with their length.
+impl Stored for Arc<[u8]> {
+    fn put(&self, out: &mut Encoder) {
+        out.length(self.len());
+        out.raw(self);
+    }
+
+    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        let length = from.length()?;
+        from.octets(length).map(Self::from)
+    }
+}
+
+impl Stored for () {
+    fn put(&self, _: &mut Encoder) {}
+
+    fn take(_: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        Ok(())
+    }
+}
 
 impl Stored for bool {
     fn put(&self, out: &mut Encoder) {

@@ -8,7 +8,7 @@ use crate::store::catalog::instance::{CheckEntry, CheckSummary, Instance, is_sam
 use crate::store::catalog::keyed::{ByCheckId, ById};
 use crate::store::catalog::pace::Pace;
 use crate::store::catalog::state::NodeEntry;
-use crate::types::{Check, CheckId, NodeName, Rest};
+use crate::types::{Check, CheckId, NodeName, Rest, Status};
 
 use super::{Broken, Edit, Touch};
 
@@ -72,6 +72,11 @@ impl Edit<'_> {
             if let Some(check) = check {
                 self.state.tally.count_check(check, added);
             }
+        }
+        if let Some(old) = old
+            && new.is_none_or(|new| new.check.status == Status::Critical)
+        {
+            self.lose_check(node, &old.check.id);
         }
         let entry = self.node_mut(node)?;
         entry.checks_index = index;

@@ -116,6 +116,7 @@ impl Edit<'_> {
         self.state.tally.count_instance(&old.service, false);
         for check in &old.checks {
             self.state.tally.count_check(check, false);
+            self.lose_check(node, &check.check.id);
         }
         self.exchange(Some(&old), None, touch)
     }

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::types::{Index, NodeName, ServiceId, ServiceName};
+use crate::types::{CheckId, Index, NodeName, ServiceId, ServiceName};
 
 use super::instance::Instance;
 use super::keys::WatchKey;
@@ -40,6 +40,8 @@ pub(in crate::store) enum NodeEvent {
         from: NodeName,
         to: NodeName,
     },
+    /// A check of the node has turned critical, or was removed.
+    CheckLost(NodeName, CheckId),
 }
 
 /// Changes `state` at `index`.
@@ -95,6 +97,11 @@ impl Edit<'_> {
     fn touch_check_keys(&mut self, node: &NodeName) {
         self.changes.keys.push(WatchKey::NodeChecks(node.clone()));
         self.touch_check_table();
+    }
+
+    fn lose_check(&mut self, node: &NodeName, id: &CheckId) {
+        let event = NodeEvent::CheckLost(node.clone(), id.clone());
+        self.changes.events.push(event);
     }
 
     fn touch_check_table(&mut self) {

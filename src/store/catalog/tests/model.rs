@@ -63,6 +63,7 @@ impl Model {
                 }
                 true
             }
+            other => unreachable!("{other:?} is no operation of this model"),
         });
         if !done {
             *self = before;

@@ -1,11 +1,11 @@
-//! The figures of the catalog, read from the newest state when they are asked for.
+//! The figures of the tables, read from the newest state when they are asked for.
 
 use crate::metrics::Metrics;
 use crate::types::Status;
 
 use crate::store::Reader;
 
-/// Shows how much the catalog holds.
+/// Shows how much the tables hold.
 #[expect(clippy::cast_precision_loss, reason = "figures to be shown")]
 pub fn show(reader: &Reader, metrics: &Metrics) {
     let show = |name, help, read: fn(&Reader) -> f64| {
@@ -36,4 +36,22 @@ pub fn show(reader: &Reader, metrics: &Metrics) {
     show("catalog_octets", help, |it| it.catalog().octets() as f64);
     let help = "Position in the log up to which the catalog is published";
     show("catalog_index", help, |it| it.applied().0 as f64);
+    show("kv_entries", "Keys", |it| {
+        it.state().keys.entries.count() as f64
+    });
+    let help = "Keys that a session has locked";
+    show("kv_locks", help, |it| it.state().keys.lock_count() as f64);
+    let help = "Keys whose lock-delay is in force";
+    show("kv_lock_delays", help, |it| {
+        it.state().keys.delays.count() as f64
+    });
+    let help = "Memory that keys and values take, in octets, as each server estimates it alike";
+    show("kv_octets", help, |it| it.state().keys.octets() as f64);
+    show("sessions", "Sessions", |it| {
+        it.state().sessions.count() as f64
+    });
+    let help = "Memory that sessions take, in octets, as each server estimates it alike";
+    show("session_octets", help, |it| {
+        it.state().sessions.octets() as f64
+    });
 }
