@@ -148,7 +148,7 @@ impl Reloader {
         if let (Some(running), Some(settings)) = (&self.parts.answers, answers) {
             running.settings.store(Arc::new(settings));
         }
-        self.parts.capacity.set_octets_max(next.catalog_octets_max);
+        super::shared::limit_memory(&self.parts.capacity, &next);
         http.set_client_connections_max(next.http.client_connections_max);
         if let (Some(max), Some(rpc)) = (&self.parts.rpc_connections_of_client_max, &next.rpc) {
             max.store(rpc.connections_of_client_max, Ordering::Relaxed);

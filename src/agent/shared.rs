@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use super::{Layers, StartError, answers, client, elections, servers, streaming};
-use crate::api::Api;
+use crate::api::{Api, Capacity};
 use crate::config::Config;
 use crate::gossip::membership::Membership;
 use crate::metrics::Metrics;
@@ -95,9 +95,8 @@ pub(super) async fn open(
     let api = Api::new(bounds, reader.clone(), raft.clone())
         .in_pools(Some(membership.clone()))
         .beside(others);
-    let capacity = api.capacity();
-    capacity.set_octets_max(config.catalog_octets_max);
-    capacity.show(metrics);
+    limit_memory(api.capacity(), config);
+    api.capacity().show(metrics);
     server.leader.get_or_init(|| api.clone());
     let (reconciled, lan) = (config.leader.clone(), membership.lan.clone());
     leader::start(reconciled, lan, reader.clone(), &raft, &layers.middle);
@@ -113,4 +112,11 @@ pub(super) async fn open(
         freshness: server.freshness,
         dns: server.dns,
     })
+}
+
+/// Hands the limits on memory to a server, at its start and at a reload.
+pub(super) fn limit_memory(capacity: &Capacity, config: &Config) {
+    capacity.catalog.set_octets_max(config.catalog_octets_max);
+    capacity.kv.set_octets_max(config.kv_octets_max);
+    capacity.sessions.set_octets_max(config.session_octets_max);
 }

@@ -12,6 +12,8 @@ impl Resource {
     pub const AGENT: Self = Self("agent");
     /// A user event, by name.
     pub const EVENT: Self = Self("event");
+    /// A key, or the keys with a prefix.
+    pub const KEY: Self = Self("key");
     /// The gossip keys.
     pub const KEYRING: Self = Self("keyring");
     /// A node, by name.
@@ -20,6 +22,8 @@ impl Resource {
     pub const OPERATOR: Self = Self("operator");
     /// A service, by name.
     pub const SERVICE: Self = Self("service");
+    /// The sessions of a node, by its name.
+    pub const SESSION: Self = Self("session");
 
     /// Gives the right to read `name`.
     pub fn read(self, name: &str) -> Right<'_> {

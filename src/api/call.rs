@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::answer::{Answer, RowSource};
 use super::authorize::{AllowAll, Authorizer, Denial, Grants, Right};
 use super::capacity::Capacity;
-use super::config::Config;
+use super::config::{Config, Limits};
 use super::error::MethodError;
 use super::forward::{Remote, Servers};
 use super::method::{Lookup, Read, Write};
@@ -28,8 +28,6 @@ use crate::types::{Consistency, Datacenter, RequestContext};
 pub struct Api {
     config: Arc<Config>,
     role: Role,
-    /// On a server: the other servers.
-    others: Option<Remote>,
     authorizer: Arc<dyn Authorizer>,
     capacity: Arc<Capacity>,
 }
@@ -50,6 +48,7 @@ impl Api {
             reader,
             raft,
             membership: None,
+            others: None,
             capacity: Arc::default(),
             newest_kind: Arc::new(store::KIND_NEWEST.into()),
             unreplicated: Arc::default(),
@@ -59,7 +58,6 @@ impl Api {
             authorizer: Arc::new(AllowAll),
             capacity: Arc::clone(&server.capacity),
             role: Role::Server(server),
-            others: None,
         }
     }
 
@@ -68,7 +66,6 @@ impl Api {
         let config = Arc::new(config);
         Self {
             role: Role::Client(Remote::new(servers, Arc::clone(&config))),
-            others: None,
             authorizer: Arc::new(AllowAll),
             capacity: Arc::default(),
             config,
@@ -84,11 +81,13 @@ impl Api {
         self
     }
 
-    /// Gives a server the other servers, which it asks to confirm a drain.
+    /// Gives a server the other servers, which it asks to confirm a drain or for the leader's work.
     #[must_use]
-    pub fn beside(self, servers: Servers) -> Self {
-        let others = Some(Remote::new(servers, Arc::clone(&self.config)));
-        Self { others, ..self }
+    pub fn beside(mut self, servers: Servers) -> Self {
+        if let Role::Server(server) = &mut self.role {
+            server.others = Some(Remote::new(servers, Arc::clone(&self.config)));
+        }
+        self
     }
 
     /// Has `authorizer` decide about every call. Default: [`AllowAll`].
@@ -220,7 +219,10 @@ impl Api {
 
     /// Gives the servers of the datacenter, without this agent.
     pub(super) fn other_servers(&self) -> Option<&Remote> {
-        self.remote().or(self.others.as_ref())
+        match &self.role {
+            Role::Server(server) => server.others.as_ref(),
+            Role::Client(remote) => Some(remote),
+        }
     }
 
     fn remote(&self) -> Option<&Remote> {
@@ -272,6 +274,11 @@ impl Api {
         self.remote().map(Remote::known)
     }
 
+    /// Gives the bounds of keys, transactions and sessions.
+    pub fn limits(&self) -> Limits {
+        self.config.limits
+    }
+
     /// Gives the local datacenter.
     pub fn datacenter(&self) -> &Datacenter {
         &self.config.datacenter
@@ -300,7 +307,7 @@ impl Api {
         }
     }
 
-    /// Gives the memory limit of a server's catalog. It has no effect on a client agent.
+    /// Gives the memory limits of a server. They have no effect on a client agent.
     pub fn capacity(&self) -> &Arc<Capacity> {
         &self.capacity
     }

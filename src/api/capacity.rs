@@ -1,7 +1,7 @@
-//! Bounds the memory that the catalog takes: at the limit nothing new enters, while updates and
-//! removals go on.
+//! Bounds the memory that catalog, keys and sessions take. At its limit a part does not grow, while
+//! updates and removals go on. Each has its own limit, so that none can crowd another one out.
 //!
-//! Owns the limit, and counts what is on its way into the log; `catalog` counts what it has. What
+//! Owns the limits, and counts what is on its way into the log; `store` counts what it has. What
 //! servers write by themselves (members with `serfHealth`, the service `consul`) goes to the log
 //! without passing here.
 
@@ -9,60 +9,142 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::metrics::Metrics;
-use crate::store;
-use crate::store::Reader;
 use crate::store::catalog::{Catalog, Operation, Registration};
+use crate::store::txn::Step;
+use crate::store::{self, Reader, State, session};
 use crate::types::{Check, NODE_MAINTENANCE, maintained_service};
 
-/// The catalog has no room for a new entry. Nothing changed; the same write succeeds once others
+/// A part of the state has no room for a new entry. Nothing changed; the same write succeeds once others
 /// have gone, or the limit is higher. Begins with the text by which client agents know a refusal.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "failed inserting {entry}: the catalog would take {octets} octets of memory, at most {limit} \
-     are allowed (limits.catalog_octets_max)"
+    "failed inserting {entry}: the {part} table would take {octets} octets of memory, at most {limit} \
+     are allowed (limits.{part}_octets_max)"
 )]
 pub struct FullError {
     /// What is new, as in `service "web"`.
     entry: String,
-    /// Octets of the catalog with this write and those under way.
+    part: &'static str,
+    /// Octets of the part with this write and those under way.
     octets: u64,
     /// The limit, in octets.
     limit: u64,
 }
 
-/// The limit, and how near the catalog is to it. Default: no limit.
-#[derive(Debug, Default)]
+/// The limits of a server. Default: none.
+#[derive(Debug)]
 pub struct Capacity {
+    /// Bounds nodes, services and checks.
+    pub catalog: Arc<Budget>,
+    /// Bounds keys with their values.
+    pub kv: Arc<Budget>,
+    /// Bounds sessions.
+    pub sessions: Arc<Budget>,
+}
+
+/// The limit of one part of the state, and how near the part is to it.
+#[derive(Debug)]
+pub struct Budget {
+    /// Names the part in its key, its metrics and its errors.
+    part: &'static str,
+    held: fn(&State) -> u64,
     octets_max: AtomicU64,
     /// Octets of writes that are under way and bring something new.
     entering: AtomicU64,
     is_warned: AtomicBool,
 }
 
-/// A write that is under way. Its octets count until this is dropped.
+/// The share of a write that is under way. Its octets count until this is dropped.
 #[derive(Debug)]
 pub(super) struct CapacityPermit {
-    capacity: Arc<Capacity>,
+    budget: Arc<Budget>,
     octets: u64,
 }
 
 impl Drop for CapacityPermit {
     fn drop(&mut self) {
-        let entering = &self.capacity.entering;
+        let entering = &self.budget.entering;
         entering.fetch_sub(self.octets, Ordering::SeqCst);
     }
 }
 
+impl Default for Capacity {
+    fn default() -> Self {
+        Self {
+            catalog: Budget::new("catalog", |state| state.catalog.octets()),
+            kv: Budget::new("kv", |state| state.keys.octets()),
+            sessions: Budget::new("session", |state| state.sessions.octets()),
+        }
+    }
+}
+
 impl Capacity {
-    /// Shows the limit.
-    pub fn show(self: &Arc<Self>, metrics: &Metrics) {
-        let capacity = Arc::clone(self);
-        #[expect(clippy::cast_precision_loss, reason = "a figure to be shown")]
-        metrics.show(
-            "catalog_octets_max",
-            "Octets of catalog_octets at which nothing new enters; 0 is no limit",
-            move || capacity.octets_max() as f64,
-        );
+    /// Shows the limits.
+    pub fn show(&self, metrics: &Metrics) {
+        for budget in [&self.catalog, &self.kv, &self.sessions].map(Arc::clone) {
+            let part = budget.part;
+            #[expect(clippy::cast_precision_loss, reason = "a figure to be shown")]
+            metrics.show(
+                &format!("{part}_octets_max"),
+                &format!("Octets of {part}_octets at which nothing new enters; 0 is no limit"),
+                move || budget.octets_max() as f64,
+            );
+        }
+    }
+
+    /// Lets a write go to the log, to be counted until it has its outcome.
+    ///
+    /// # Errors
+    /// [`FullError`]: it brings something new, for which there is no room.
+    pub(super) fn admit(
+        &self,
+        reader: &Reader,
+        operations: &[store::Operation],
+    ) -> Result<Vec<CapacityPermit>, FullError> {
+        let (mut registrations, mut keys, mut permits) = (Vec::new(), Vec::new(), Vec::new());
+        for operation in operations {
+            match operation {
+                store::Operation::Catalog(Operation::Register(it)) => registrations.push(&**it),
+                store::Operation::Key(operation) => keys.push(operation),
+                store::Operation::Transaction(steps) => {
+                    for step in steps {
+                        match step {
+                            Step::Key(operation) => keys.push(operation),
+                            Step::Catalog(step) => registrations.extend(&step.registration),
+                        }
+                    }
+                }
+                store::Operation::Session(session::Operation::Create(it)) => {
+                    permits.push(self.sessions.admit(reader, it.octets(), "session")?);
+                }
+                _ => {}
+            }
+        }
+        let state = reader.state();
+        // An update takes the place of what is there.
+        let mut new = registrations
+            .iter()
+            .filter_map(|it| first_new(&state.catalog, it));
+        if let Some(entry) = new.next() {
+            let octets = registrations.iter().map(|it| it.octets()).sum();
+            permits.push(self.catalog.admit(reader, octets, &entry)?);
+        }
+        if let octets @ 1.. = keys.iter().map(|it| state.keys.growth(it)).sum::<u64>() {
+            permits.push(self.kv.admit(reader, octets, "key")?);
+        }
+        Ok(permits)
+    }
+}
+
+impl Budget {
+    fn new(part: &'static str, held: fn(&State) -> u64) -> Arc<Self> {
+        Arc::new(Self {
+            part,
+            held,
+            octets_max: AtomicU64::default(),
+            entering: AtomicU64::default(),
+            is_warned: AtomicBool::default(),
+        })
     }
 
     fn octets_max(&self) -> u64 {
@@ -74,54 +156,38 @@ impl Capacity {
         self.octets_max.store(octets_max, Ordering::Relaxed);
     }
 
-    /// Lets a write go to the log, to be counted until it has its outcome.
-    ///
-    /// # Errors
-    /// [`FullError`]: it brings something new, for which there is no room.
-    pub(super) fn admit(
+    fn admit(
         self: &Arc<Self>,
         reader: &Reader,
-        operations: &[store::Operation],
+        octets: u64,
+        entry: &str,
     ) -> Result<CapacityPermit, FullError> {
-        let operations = operations.iter().filter_map(|operation| {
-            if let store::Operation::Catalog(operation) = operation {
-                Some(operation)
-            } else {
-                None
-            }
-        });
-        let new = first_new(&reader.catalog(), operations.clone());
-        // An update takes the place of what is there.
-        let octets = match new {
-            Some(_) => operations.map(Operation::octets).sum(),
-            None => 0,
-        };
         let before = self.entering.fetch_add(octets, Ordering::SeqCst);
-        let entering = CapacityPermit {
-            capacity: Arc::clone(self),
+        let permit = CapacityPermit {
+            budget: Arc::clone(self),
             octets,
         };
         // Read behind the others' octets: a write may then count twice, but not be missed.
-        let state = reader.catalog();
-        let (held, limit) = (state.octets(), self.octets_max());
+        let (part, held, limit) = (self.part, (self.held)(&reader.state()), self.octets_max());
         if self.is_to_warn(held, limit) {
             tracing::warn!(
-                "the catalog takes {held} octets of memory; at {limit} nothing new will enter \
-                 (limits.catalog_octets_max)"
+                "the {part} table takes {held} octets of memory; at {limit} nothing new will enter \
+                 (limits.{part}_octets_max)"
             );
         }
         let octets = held.saturating_add(before).saturating_add(octets);
-        match new {
-            Some(entry) if limit > 0 && octets > limit => Err(FullError {
-                entry,
-                octets,
-                limit,
-            }),
-            _ => Ok(entering),
+        if limit == 0 || octets <= limit {
+            return Ok(permit);
         }
+        Err(FullError {
+            entry: entry.to_owned(),
+            part,
+            octets,
+            limit,
+        })
     }
 
-    /// Whether the catalog has just come to 80 % of the limit. Only below 70 % it may do so again.
+    /// Whether the part has just come to 80 % of the limit. Only below 70 % it may do so again.
     fn is_to_warn(&self, held: u64, limit: u64) -> bool {
         let tenth = limit / 10;
         let is_warned = self.is_warned.load(Ordering::Relaxed);
@@ -134,18 +200,8 @@ impl Capacity {
     }
 }
 
-/// The first node, service or check that `state` does not have; `None` if all are updates.
-fn first_new<'a>(
-    state: &Catalog,
-    mut operations: impl Iterator<Item = &'a Operation>,
-) -> Option<String> {
-    operations.find_map(|operation| match operation {
-        Operation::Register(registration) => first_new_of(state, registration),
-        Operation::Deregister(_) | Operation::Own(..) | Operation::Doubt(..) => None,
-    })
-}
-
-fn first_new_of(state: &Catalog, registration: &Registration) -> Option<String> {
+/// Names the first node, service or check that `state` does not have; `None` if all are updates.
+fn first_new(state: &Catalog, registration: &Registration) -> Option<String> {
     let node = &registration.node;
     // It may only have another name now.
     let by_id = || node.id.and_then(|id| state.node_by_id(id));
@@ -178,11 +234,11 @@ mod tests {
     use crate::store::open_server;
     use crate::types::{Address, Index, Meta, Node};
 
-    fn operation() -> Operation {
+    fn operation() -> Registration {
         node("n1")
     }
 
-    fn node(name: &str) -> Operation {
+    fn node(name: &str) -> Registration {
         let node = Node {
             id: None,
             name: name.parse().unwrap(),
@@ -190,19 +246,24 @@ mod tests {
             tagged_addresses: std::collections::BTreeMap::new(),
             meta: Meta::default(),
         };
-        Operation::Register(Box::new(Registration {
+        Registration {
             node,
             skip_node_update: false,
             service: None,
             checks: Vec::new(),
-        }))
+        }
     }
 
     #[test]
     fn writes_under_way_take_room_too() {
         let (_writer, reader) = open_server();
-        let (capacity, new) = (Arc::new(Capacity::default()), [operation().into()]);
-        capacity.set_octets_max(operation().octets() * 3 / 2);
+        let (capacity, new) = (
+            Arc::new(Capacity::default()),
+            [Operation::from(operation()).into()],
+        );
+        capacity
+            .catalog
+            .set_octets_max(operation().octets() * 3 / 2);
         let first = capacity.admit(&reader, &new).unwrap();
         assert!(capacity.admit(&reader, &new).is_err());
         drop(first);
@@ -212,17 +273,24 @@ mod tests {
     #[test]
     fn updates_under_way_take_no_room() {
         let (mut writer, reader) = open_server();
-        let command = crate::store::Command::new(0, vec![operation()]);
+        let command = crate::store::Command::new(0, [Operation::from(operation())]);
         writer.apply(vec![(Index(1), command)]).unwrap();
-        let (capacity, new) = (Arc::new(Capacity::default()), [node("n2").into()]);
-        capacity.set_octets_max(reader.catalog().octets() + node("n2").octets());
-        let _update = capacity.admit(&reader, &[operation().into()]).unwrap();
+        let (capacity, new) = (
+            Arc::new(Capacity::default()),
+            [Operation::from(node("n2")).into()],
+        );
+        capacity
+            .catalog
+            .set_octets_max(reader.catalog().octets() + node("n2").octets());
+        let _update = capacity
+            .admit(&reader, &[Operation::from(operation()).into()])
+            .unwrap();
         assert!(capacity.admit(&reader, &new).is_ok());
     }
 
     #[test]
     fn one_warning_comes_each_time_that_the_catalog_is_nearly_full() {
-        let capacity = Capacity::default();
+        let capacity = Capacity::default().catalog;
         for (held, is_to_warn) in [
             (799, false),
             (800, true),

@@ -22,9 +22,33 @@ keys! {
         /// Longest time that a long poll waits.
         wait_max: Duration = Duration::from_secs(600)
             => key("max_query_time").shown_as("MaxQueryTime", time),
+        /// The bounds of keys, transactions and sessions.
+        limits: Limits => part(),
     }
     pub fn new(datacenter: Datacenter, address: SocketAddr);
 }
+
+keys! {
+    /// The bounds of keys, transactions and sessions.
+    #[derive(Clone, Copy, Debug)]
+    pub struct Limits {
+        /// Most octets of one value. The agent that is asked and the server both apply theirs.
+        value_octets_max: usize = 524_288
+            => integer("limits.kv_max_value_size", 1..=3_145_728).shown("KVMaxValueSize"),
+        /// Most octets of a transaction's JSON.
+        txn_octets_max: usize = 2_097_152
+            => integer("limits.txn_max_req_len", 1..=4_194_304).shown("TxnMaxReqLen"),
+        /// Shortest time to live that a server accepts for a session.
+        session_ttl_min: Duration = Duration::from_secs(10)
+            => span("session_ttl_min", Duration::from_millis(1)..=SESSION_TTL_MAX)
+                .shown_as("SessionTTLMin", time),
+        /// Most sessions of one node, which is the agent that a client asks unless it names another.
+        node_sessions_max: usize = 10_000 => integer("limits.node_sessions_max", 1..=1_000_000),
+    }
+}
+
+/// Longest time to live of a session.
+pub(super) const SESSION_TTL_MAX: Duration = Duration::from_secs(24 * 3_600);
 
 impl Config {
     /// Gives the wait that a long poll asks for, within the bounds.

@@ -28,6 +28,15 @@ pub enum MethodError {
     /// The request is wrong, and fails again.
     #[error("{0}")]
     Invalid(String),
+    /// The request is wrong, and clients know that by this text with Consul's status 500.
+    #[error("{0}")]
+    Matched(String),
+    /// The request is larger than a limit allows, and fails again.
+    #[error("{0}")]
+    TooLarge(String),
+    /// The caller has as many entries as a limit allows; a retry succeeds once some have gone.
+    #[error("{0}")]
+    TooMany(String),
     /// The server cannot be as fresh as the read demands; a retry may succeed.
     #[error(transparent)]
     Fresh(#[from] FreshError),
@@ -37,7 +46,7 @@ pub enum MethodError {
     /// A table refused the write.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// The catalog has no room for a new entry.
+    /// A table has no room for a new entry.
     #[error(transparent)]
     Full(#[from] FullError),
     /// Not all servers know this kind of write.
@@ -92,7 +101,7 @@ impl MethodError {
         let has = |words| inner.contains(words);
         // Refusals come first: they quote names, which may hold any words.
         let kind = match is_refusal(inner) {
-            true if has("limits.catalog_octets_max") => RemoteError::Full,
+            true if has("_octets_max)") => RemoteError::Full,
             true if has("is reserved by node") => RemoteError::NameTaken,
             true => RemoteError::Refused,
             false if has("Permission denied") || has("ACL not found") => RemoteError::Denied,

@@ -12,6 +12,7 @@ use rand::RngExt;
 use super::capacity::Capacity;
 use super::config::Config;
 use super::error::MethodError;
+use super::forward::Remote;
 use super::wire::QueryMeta;
 use crate::clock;
 use crate::gossip::membership::Membership;
@@ -26,6 +27,9 @@ const NEVER: Duration = Duration::from_nanos(i64::MAX.unsigned_abs());
 /// Longest wait of a read whose index is beyond the newest one.
 pub(super) const AHEAD_WAIT: Duration = Duration::from_secs(1);
 
+/// Longest wait for the answer of the leader, as for a command in the log.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The parts of a server that methods work with.
 #[derive(Clone, Debug)]
 pub(crate) struct Server {
@@ -34,6 +38,8 @@ pub(crate) struct Server {
     pub(super) raft: Raft,
     /// `None` where the API runs without gossip.
     pub(super) membership: Option<Membership>,
+    /// The other servers; `None` where the API runs without the agent RPC.
+    pub(super) others: Option<Remote>,
     pub(super) capacity: Arc<Capacity>,
     /// Newest kind of operation that all servers can apply.
     pub(super) newest_kind: Arc<AtomicU16>,
@@ -126,8 +132,35 @@ impl Server {
         }
     }
 
+    /// Has the leader answer a call that needs its memory. Gives `None` if this server leads.
+    ///
+    /// # Errors
+    /// There is no leader, or its answer is an error. After a broken call it may have acted.
+    pub(super) async fn ask_leader(
+        &self,
+        context: &RequestContext,
+        method: &str,
+        request: impl FnOnce() -> Vec<u8>,
+    ) -> Result<Option<Vec<u8>>, MethodError> {
+        // This waits out an election, and finds out that a leader has been deposed.
+        self.raft.fresh(Consistency::Default).await?;
+        let status = self.raft.status();
+        if status.leads() {
+            return Ok(None);
+        }
+        let (Some(others), Some(leader)) = (&self.others, status.leader_address) else {
+            return Err(FreshError::NoLeader.into());
+        };
+        let context = RequestContext {
+            deadline: context.deadline.or(Some(LEADER_TIMEOUT)),
+            ..context.clone()
+        };
+        let answer = others.read_at(leader, &context, method, &request()).await;
+        answer.map(Some)
+    }
+
     /// Waits until this server's state is as fresh as `consistency` demands.
-    async fn refresh(&self, consistency: Consistency) -> Result<ReadMeta, FreshError> {
+    pub(super) async fn refresh(&self, consistency: Consistency) -> Result<ReadMeta, FreshError> {
         let mut meta = ReadMeta {
             index: Index(1),
             known_leader: true,

@@ -31,6 +31,7 @@ async fn api(tasks: &Tasks) -> Api {
         address: (Ipv4Addr::LOCALHOST, 8300).into(),
         wait_default: Duration::from_secs(300),
         wait_max: Duration::from_secs(600),
+        limits: crate::api::Limits::default(),
     };
     Api::new(config, reader, proposer)
 }
@@ -149,7 +150,7 @@ async fn a_full_catalog_takes_nothing_new_but_updates_and_removals() {
     let tasks = Tasks::new();
     let api = api(&tasks).await;
     write(&api, register("web", 1)).await;
-    api.capacity().set_octets_max(1);
+    api.capacity().catalog.set_octets_max(1);
     let refused = async |operations| {
         let context = RequestContext::default();
         let error = api.apply(&context, operations).await.unwrap_err();
@@ -185,7 +186,7 @@ async fn a_full_catalog_takes_nothing_new_but_updates_and_removals() {
     assert_eq!(api.reader().catalog().octets(), 0);
     let text = refused(register("web", 1)).await;
     assert!(text.starts_with("failed inserting node \"n1\": "), "{text}");
-    api.capacity().set_octets_max(0);
+    api.capacity().catalog.set_octets_max(0);
     write(&api, register("db", 1)).await;
     assert!(tasks.stop(Duration::from_secs(10)).await);
 }

@@ -25,12 +25,10 @@ const KEYS: [(&str, &[&str]); 12] = [
         "limits",
         &[
             "https_handshake_timeout",
-            "kv_max_value_size",
             "request_limits",
             "rpc_client_timeout",
             "rpc_max_burst",
             "rpc_rate",
-            "txn_max_req_len",
         ],
     ),
     (
@@ -147,7 +145,7 @@ const TELEMETRY: [&str; 22] = [
 
 const TLS: [&str; 2] = ["tls_cipher_suites", "tls_min_version"];
 
-const TOP: [&str; 65] = [
+const TOP: [&str; 64] = [
     "acl",
     "acl_agent_master_token",
     "acl_agent_token",
@@ -202,7 +200,6 @@ const TOP: [&str; 65] = [
     "segments",
     "server_name",
     "server_rejoin_age_max",
-    "session_ttl_min",
     "syslog_facility",
     "tagged_addresses",
     "tls_cipher_suites",

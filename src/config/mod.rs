@@ -86,6 +86,14 @@ keys! {
         /// entries; 0 is no bound. Default: a quarter of the memory that the process may take.
         catalog_octets_max: u64 = memory::octets().map_or(0, |octets| octets / 4)
             => integer("limits.catalog_octets_max", 0..=i64::MAX).reloads(),
+        /// Octets of memory that all keys and values of a server may take. A full store refuses to
+        /// grow; 0 is no bound. Default: a quarter of the memory that the process may take.
+        kv_octets_max: u64 = memory::octets().map_or(0, |octets| octets / 4)
+            => integer("limits.kv_octets_max", 0..=i64::MAX).reloads(),
+        /// Octets of memory that all sessions of a server may take, each about 750. At the limit
+        /// none is created; 0 is no bound.
+        session_octets_max: u64 = 134_217_728
+            => integer("limits.session_octets_max", 0..=i64::MAX).reloads(),
         /// Services and checks of this node.
         local: local::Config
             = local::Config::new(identity.entry(), identity.server, identity.state_dir()) => part(),

@@ -128,6 +128,10 @@ from_field! {
     PathBuf => |field| field.filled()?.get::<String>().map(Self::from),
     u16 => |field| field.integer(0..=Self::MAX.into()),
     i64 => |field| field.integer(Self::MIN..=Self::MAX),
+    u64 => |field| match field.scalar() {
+        Value::Number(number) if number.is_u64() => number.as_u64(),
+        _ => field.expected("a whole number of at least 0", "an integer of at least 0"),
+    },
     f64 => |field| match field.scalar() {
         Value::Number(number) => number.as_f64(),
         _ => field.expected("a number", "a number"),

@@ -139,16 +139,18 @@ impl From<MethodError> for ApiError {
             }
             MethodError::Denied(_) => Self::new(StatusCode::FORBIDDEN, text),
             MethodError::Turn(error) => error.into(),
-            MethodError::Full(_) => Self::new(StatusCode::TOO_MANY_REQUESTS, text),
+            MethodError::Full(_) | MethodError::TooMany(_) => {
+                Self::new(StatusCode::TOO_MANY_REQUESTS, text)
+            }
             MethodError::NoServers
             | MethodError::Fresh(_)
             | MethodError::Propose(ProposeError::NoLeader | ProposeError::NoRoom) => {
                 Self::internal(text).retry()
             }
-            MethodError::UnknownKind(_) | MethodError::Propose(ProposeError::Deadline { .. }) => {
-                Self::internal(text)
-            }
-            MethodError::Propose(ProposeError::TooLarge { .. }) => {
+            MethodError::Matched(_)
+            | MethodError::UnknownKind(_)
+            | MethodError::Propose(ProposeError::Deadline { .. }) => Self::internal(text),
+            MethodError::TooLarge(_) | MethodError::Propose(ProposeError::TooLarge { .. }) => {
                 Self::new(StatusCode::PAYLOAD_TOO_LARGE, text)
             }
             MethodError::Propose(ProposeError::Busy { .. }) => {

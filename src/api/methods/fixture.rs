@@ -42,6 +42,7 @@ impl Fixture {
             address: SERVER.parse().unwrap(),
             wait_default: Duration::from_secs(300),
             wait_max: Duration::from_secs(600),
+            limits: crate::api::Limits::default(),
         };
         let membership = Membership {
             lan: pool(Scope::Lan, "rsrv", Ipv4Addr::LOCALHOST, &tasks),

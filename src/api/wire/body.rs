@@ -6,9 +6,9 @@ use serde_json::Value;
 
 use super::value::is_zero_value;
 use super::{
-    DeregisterRequest, Expose, HealthCheck, HealthCheckDefinition, Locality, Map, MeshGateway,
-    NodeService, Part, Proxy, Raw, RegisterRequest, ServiceAddress, ServiceConnect, Text, Weights,
-    json,
+    Blob, DeregisterRequest, Expose, HealthCheck, HealthCheckDefinition, Locality, Map,
+    MeshGateway, Node, NodeService, Part, Proxy, Raw, RegisterRequest, ServiceAddress,
+    ServiceConnect, Text, Weights, json,
 };
 use crate::document::headers;
 use crate::document::{Dialect, Field, Fields, FromField, from_field};
@@ -26,7 +26,7 @@ const UNUSED: [&str; 6] = [
 ];
 
 /// Fields of a check's definition that the catalog does not show.
-const UNUSED_OF_DEFINITION: [&str; 20] = [
+const UNUSED_OF_DEFINITION: [&str; 21] = [
     "AliasNode",
     "AliasService",
     "Body",
@@ -41,6 +41,7 @@ const UNUSED_OF_DEFINITION: [&str; 20] = [
     "OSService",
     "OutputMaxSize",
     "ScriptArgs",
+    "SessionName",
     "Shell",
     "TCPUseTLS",
     "TLSServerName",
@@ -64,16 +65,7 @@ impl RegisterRequest<'_> {
             tagged_addresses: Some(fields.with("TaggedAddresses", |it| it.map(address)).into()),
             node_meta: fields.get("NodeMeta"),
             skip_node_update: fields.get("SkipNodeUpdate"),
-            service: fields.object("Service", |fields| {
-                fields.skip(&UNUSED);
-                fields.skip(&[
-                    "ContentHash",
-                    "Datacenter",
-                    "LocallyRegisteredAsSidecar",
-                    "Ports",
-                ]);
-                NodeService::from_fields(fields, "Service").with_extras(fields)
-            }),
+            service: fields.get("Service"),
             ..Self::default()
         }
     }
@@ -126,6 +118,12 @@ from_field! {
     Text<'_> => |field| field.get::<String>().map(Self::Owned),
     Raw<'_> => |field| raw(field, &field.node.to_json()),
     Part<'_> => |field| field.get().and_then(part),
+    Blob<'_> => |field| field.parse("base64", |text| {
+        let octets = data_encoding::BASE64_MIME.decode(text.as_bytes());
+        octets.map(|it| Self(it.into())).map_err(|error| format!("not base64: {error}"))
+    }),
+    Node<'_> => |field| field.object(node),
+    NodeService<'_> => |field| field.object(service),
     HealthCheck<'_> => |field| field.object(check),
     HealthCheckDefinition<'_> => |field| field.object(definition),
     Proxy<'_> => |field| field.object(proxy),
@@ -168,7 +166,39 @@ impl<T> From<Vec<(String, T)>> for Map<'_, T> {
     }
 }
 
+/// Reads the index that a transaction compares. It must come before [`UNUSED`] is skipped.
+fn modify_index(fields: &mut Fields<'_>) -> u64 {
+    fields.get("ModifyIndex")
+}
+
+fn node(fields: &mut Fields<'_>) -> Node<'static> {
+    let modify_index = modify_index(fields);
+    fields.skip(&UNUSED);
+    fields.skip(&["Datacenter", "Locality"]);
+    Node {
+        id: fields.get("ID"),
+        node: fields.get("Node"),
+        address: fields.with("Address", address),
+        tagged_addresses: Some(fields.with("TaggedAddresses", |it| it.map(address)).into()),
+        meta: fields.get("Meta"),
+        modify_index,
+        ..Node::default()
+    }
+}
+
+fn service(fields: &mut Fields<'_>) -> NodeService<'static> {
+    let modify_index = modify_index(fields);
+    fields.skip(&UNUSED);
+    fields.skip(&["ContentHash", "Datacenter"]);
+    fields.skip(&["LocallyRegisteredAsSidecar", "Ports"]);
+    NodeService {
+        modify_index,
+        ..NodeService::from_fields(fields, "Service").with_extras(fields)
+    }
+}
+
 fn check(fields: &mut Fields<'_>) -> HealthCheck<'static> {
+    let modify_index = modify_index(fields);
     fields.skip(&UNUSED);
     fields.skip(&["ServiceName", "ServiceTags"]);
     fields.skip(&["ExposedPort", "Interval", "Timeout", "Type"]);
@@ -181,6 +211,7 @@ fn check(fields: &mut Fields<'_>) -> HealthCheck<'static> {
         output: fields.get("Output"),
         service_id: fields.get("ServiceID"),
         definition: fields.get("Definition"),
+        modify_index,
         ..HealthCheck::default()
     }
 }

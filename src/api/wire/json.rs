@@ -16,7 +16,7 @@ use serde::{Serialize, Serializer};
 use serde_json::Value;
 
 use super::record::is_zero;
-use super::value::{Map, Part, Raw};
+use super::value::{Blob, Map, Part, Raw};
 use crate::msgpack::{ReadError, Reader, Writer};
 
 /// Leaves out a field that only the agent RPC has.
@@ -111,6 +111,13 @@ fn without_zeros(value: Value) -> Value {
 impl<T: Serialize> Serialize for Map<'_, T> {
     fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
         out.collect_map(self.0.iter().map(|(key, value)| (key, value)))
+    }
+}
+
+impl Serialize for Blob<'_> {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        let text = (!self.0.is_empty()).then(|| data_encoding::BASE64.encode(&self.0));
+        text.serialize(out)
     }
 }
 

@@ -41,8 +41,8 @@ pub(crate) use self::request::*;
 pub(crate) use self::service::*;
 pub(crate) use self::status::*;
 pub(crate) use self::value::{
-    Decode, DecodeError, Encode, Fields, Map, Part, Raw, Text, answer_field, bounded, decode,
-    encode,
+    Blob, Decode, DecodeError, Encode, Encoded, Fields, Map, Part, Raw, Text, answer_field,
+    bounded, decode, encode,
 };
 
 #[cfg(test)]

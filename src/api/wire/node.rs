@@ -237,10 +237,11 @@ pub(super) fn texts(tags: &[std::sync::Arc<str>]) -> Vec<Text<'_>> {
 }
 
 /// Nil instead of an empty list.
-pub(super) fn filled<T>(list: Vec<T>) -> Option<Vec<T>> {
+pub(crate) fn filled<T>(list: Vec<T>) -> Option<Vec<T>> {
     (!list.is_empty()).then_some(list)
 }
 
-fn nanoseconds(time: Option<Duration>) -> i64 {
+/// Counts nanoseconds as Go does; no time is zero.
+pub(crate) fn nanoseconds(time: Option<Duration>) -> i64 {
     time.map_or(0, |time| i64::try_from(time.as_nanos()).unwrap_or(i64::MAX))
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value as Json, json};
 
-use super::value::{Map, Part, Raw, Text};
+use super::value::{Blob, Map, Part, Raw, Text};
 
 /// The schemas of records by name; other schemas refer to them.
 pub(crate) type Named = BTreeMap<&'static str, Json>;
@@ -80,6 +80,7 @@ macro_rules! scalars {
 scalars! {
     String, Text<'_>, &[u8] => {"type": "string"};
     u8, u16, u64, i64 => {"type": "integer"};
+    Blob<'_> => {"type": ["string", "null"], "contentEncoding": "base64"};
     f64 => {"type": "number"};
     bool => {"type": "boolean"};
     Raw<'_>, Part<'_> => {};

@@ -192,6 +192,45 @@ impl Encode for &[u8] {
     }
 }
 
+/// The value of a key: nil if it is empty, and in JSON base64.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Blob<'a>(pub(crate) Cow<'a, [u8]>);
+
+impl<'a> Decode<'a> for Blob<'a> {
+    fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
+        Ok(Self(reader.octets()?.into()))
+    }
+}
+
+impl Encode for Blob<'_> {
+    fn write(&self, writer: &mut Writer<'_>) {
+        writer.octets_or_nil(&self.0);
+    }
+}
+
+/// One value that is encoded already: a reply that a caller decodes into rows which borrow from it.
+#[derive(Debug)]
+pub(crate) struct Encoded(pub(crate) Vec<u8>);
+
+impl Encoded {
+    /// Decodes it within the bounds of a server's answer.
+    pub(crate) fn decode<'a, T: Decode<'a>>(&'a self) -> Result<T, DecodeError> {
+        T::read(&mut answer_reader(&self.0))
+    }
+}
+
+impl Decode<'_> for Encoded {
+    fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        Ok(Self(reader.raw()?.to_vec()))
+    }
+}
+
+impl Encode for Encoded {
+    fn write(&self, writer: &mut Writer<'_>) {
+        writer.raw(&self.0);
+    }
+}
+
 macro_rules! unsigned {
     ($($kind:ty),*) => {$(
         impl Decode<'_> for $kind {

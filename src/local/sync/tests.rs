@@ -42,6 +42,7 @@ async fn start(interval: Duration, before: Vec<Operation>) -> Agent {
         address: ([127, 0, 0, 1], 8300).into(),
         wait_default: NEVER,
         wait_max: NEVER,
+        limits: crate::api::Limits::default(),
     };
     let api = Api::new(api, reader.clone(), proposer.clone());
     api.apply(&RequestContext::default(), before).await.unwrap();
@@ -365,12 +366,12 @@ async fn a_refused_entry_does_not_hold_up_the_others() {
 #[tokio::test]
 async fn what_a_full_catalog_refuses_enters_once_there_is_room_and_the_others_at_once() {
     let agent = start(NEVER, Vec::new()).await;
-    agent.api.capacity().set_octets_max(1);
+    agent.api.capacity().catalog.set_octets_max(1);
     agent.register("web", &[ttl("", 60)]).await;
     let id = "first".parse().unwrap();
     agent.local.deregister_service(&id).await.unwrap();
     assert!(agent.instance("first").is_none() && agent.instance("web").is_none());
-    agent.api.capacity().set_octets_max(0);
+    agent.api.capacity().catalog.set_octets_max(0);
     eventually(|| {
         agent
             .instance("web")
@@ -414,6 +415,7 @@ async fn a_registration_stands_though_nobody_takes_writes() {
         address: ([127, 0, 0, 1], 8300).into(),
         wait_default: NEVER,
         wait_max: NEVER,
+        limits: crate::api::Limits::default(),
     };
     let config = Config {
         node: node("n1"),
@@ -457,6 +459,7 @@ async fn a_client_agent_without_servers_keeps_its_own_services() {
         address: ([127, 0, 0, 1], 8300).into(),
         wait_default: NEVER,
         wait_max: NEVER,
+        limits: crate::api::Limits::default(),
     });
     let config = Config {
         node: node("c1"),
@@ -496,6 +499,7 @@ async fn a_server_that_joins_is_told_at_once_what_failed_for_want_of_one() {
         address: ([127, 0, 0, 1], 8300).into(),
         wait_default: NEVER,
         wait_max: NEVER,
+        limits: crate::api::Limits::default(),
     });
     let config = Config {
         node: node("c1"),

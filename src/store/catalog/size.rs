@@ -6,7 +6,7 @@
 
 use crate::types::{Address, Check, CheckDefinition, Meta, Node, Rest, Service, ServiceName};
 
-use super::operation::Operation;
+use super::operation::Registration;
 
 /// Octets of a node without its texts.
 const NODE: u64 = 1_100;
@@ -23,18 +23,15 @@ const PAIR: u64 = 64;
 /// Octets of an instance's place among those with one of its tags.
 const TAG_PLACE: u64 = 32;
 
-impl Operation {
+impl Registration {
     /// Octets that it adds to a state at most, as [`Catalog::octets`](super::Catalog::octets) has them.
     pub fn octets(&self) -> u64 {
-        let Self::Register(registration) = self else {
-            return 0;
-        };
-        let service = registration.service.as_ref().map_or(0, |service| {
+        let service = self.service.as_ref().map_or(0, |service| {
             let tags = service.tags.iter().map(|tag| of_tag(tag));
             of_service(&service.name) + of_instance(service) + tags.sum::<u64>()
         });
-        let checks = registration.checks.iter().map(of_check);
-        of_node(&registration.node) + service + checks.sum::<u64>()
+        let checks = self.checks.iter().map(of_check);
+        of_node(&self.node) + service + checks.sum::<u64>()
     }
 }
 

@@ -93,6 +93,7 @@ async fn the_next_server_is_asked_to_wait_for_what_is_left() {
         address: SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1),
         wait_default: WAIT,
         wait_max: WAIT,
+        limits: crate::api::Limits::default(),
     };
     let remote = Remote::new(servers.clone(), Arc::new(config));
     let context = RequestContext {
