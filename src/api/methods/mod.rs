@@ -9,10 +9,13 @@ pub(crate) mod coordinate;
 mod fixture;
 pub(crate) mod health;
 pub(crate) mod internal;
+pub(crate) mod kv;
 mod redact;
 pub(crate) mod register;
 mod select;
+pub(crate) mod session;
 pub(crate) mod status;
+pub(crate) mod txn;
 
 use super::Api;
 use super::rpc::{Method, Methods, lookup, read, write};
@@ -43,6 +46,18 @@ const METHODS: &[Method] = &[
     read::<coordinate::ListNodes>(),
     read::<coordinate::OfNode>(),
     lookup::<coordinate::ListDatacenters>(),
+    write::<kv::Apply>(),
+    read::<kv::Get>(),
+    read::<kv::List>(),
+    read::<kv::ListKeys>(),
+    write::<session::Apply>(),
+    write::<session::Renew>(),
+    write::<session::TimeLeft>(),
+    read::<session::Get>(),
+    read::<session::List>(),
+    read::<session::OfNode>(),
+    write::<txn::Apply>(),
+    write::<txn::ReadOnly>(),
     read::<internal::NodeInfo>(),
     read::<internal::NodeDump>(),
     read::<internal::ServiceDump>(),
@@ -65,6 +80,7 @@ const METHODS: &[Method] = &[
 /// Starts the background work of the groups on the agent of `node`. A group that has some is a line here.
 pub fn start(api: &Api, node: &NodeName, lan: &Pool, metrics: &Metrics, tasks: &Tasks) {
     coordinate::start(api, node, lan, metrics, tasks);
+    session::start(api, metrics, tasks);
 }
 
 impl Service for Methods {

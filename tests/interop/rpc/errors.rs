@@ -34,17 +34,7 @@ async fn what_is_not_served_is_an_error_at_once() {
     pair.register(json!({"Name": "web", "Port": 80, "Address": "10.1.0.1"}))
         .await;
     let none = Value::Null;
-    let operation = json!([{"KV": {"Verb": "get", "Key": "k"}}]);
     for (method, path, body, text) in [
-        ("GET", "kv/k", &none, "KVS.Get"),
-        ("GET", "kv/k?recurse", &none, "KVS.List"),
-        ("GET", "kv/k?keys", &none, "KVS.ListKeys"),
-        ("PUT", "kv/k", &json!("v"), "KVS.Apply"),
-        ("DELETE", "kv/k", &none, "KVS.Apply"),
-        ("PUT", "session/create", &none, "Session.Apply"),
-        ("GET", "session/list", &none, "Session.List"),
-        ("GET", "session/node/c", &none, "Session.NodeSessions"),
-        ("PUT", "txn", &operation, "Txn.Read"),
         ("GET", "config/service-defaults", &none, "ConfigEntry.List"),
         ("GET", "connect/intentions", &none, "Intention.List"),
         ("GET", "discovery-chain/web", &none, "DiscoveryChain.Get"),

@@ -9,7 +9,7 @@
 //! | `ConnectCA.Roots`, `Sign`, `ConfigurationGet`, `ConfigurationSet`, `SignIntermediate` | `Connect must be enabled in order to use this endpoint` |
 //! | `PreparedQuery.Execute`, `ExecuteRemote`, `Explain`, `Get` | `Query not found` |
 //! | other methods of `ConnectCA` and `PreparedQuery` | `rpc: can't find method X.Y` |
-//! | `KVS`, `Session`, `Txn`, `Intention`, `DiscoveryChain`, `ConfigEntry`, `Operator`, `FederationState`, `AutoEncrypt`, and whatever else | `rpc: can't find service X.Y` |
+//! | `Intention`, `DiscoveryChain`, `ConfigEntry`, `Operator`, `FederationState`, `AutoEncrypt`, and whatever else | `rpc: can't find service X.Y` |
 //!
 //! Features that are off answer as those of Consul do when they are off, and the stream goes
 //! on; agents then do without them. Methods that cannot be found end their stream, as agents expect.

@@ -45,8 +45,7 @@ fn methods_that_cannot_be_found_end_their_stream() {
         ("ConnectCA.Nope", "rpc: can't find method ConnectCA.Nope"),
         ("status.Ping", "rpc: can't find service status.Ping"),
         ("A.Status.Ping", "rpc: can't find service A.Status.Ping"),
-        ("KVS.Apply", "rpc: can't find service KVS.Apply"),
-        ("Session.List", "rpc: can't find service Session.List"),
+        ("KVS.Nope", "rpc: can't find method KVS.Nope"),
         ("Intention.Match", "rpc: can't find service Intention.Match"),
         (
             "AutoEncrypt.Sign",

@@ -3,38 +3,16 @@
 use proptest::collection::vec;
 use proptest::prelude::*;
 
+use crate::api::methods::METHODS;
 use crate::api::methods::fixture::{Fixture, recorded};
 
-/// Every method that reads a request, and one that is not there.
-const METHODS: [&str; 28] = [
-    "Status.Ping",
-    "Status.Leader",
-    "Status.Peers",
-    "Status.RaftStats",
-    "Catalog.ListDatacenters",
-    "Catalog.Register",
-    "Catalog.Deregister",
-    "Catalog.ListNodes",
-    "Catalog.ListServices",
-    "Catalog.ServiceList",
-    "Catalog.ServiceNodes",
-    "Catalog.NodeServices",
-    "Catalog.NodeServiceList",
-    "Catalog.GatewayServices",
-    "Health.ServiceNodes",
-    "Health.NodeChecks",
-    "Health.ServiceChecks",
-    "Health.ChecksInState",
-    "Coordinate.Update",
-    "Coordinate.ListNodes",
-    "Coordinate.Node",
-    "Coordinate.ListDatacenters",
-    "Internal.EventFire",
-    "Internal.KeyringOperation",
-    "Internal.NodeInfo",
-    "Internal.NodeDump",
-    "Internal.ServiceDump",
-    "Nope.Nope",
+/// Recordings whose requests are damaged.
+const FILES: [&str; 5] = [
+    "agent_catalog.json",
+    "agent_health.json",
+    "agent_kvs.json",
+    "agent_session.json",
+    "agent_txn.json",
 ];
 
 /// Calls with a paused clock, so that a read that waits is over at once.
@@ -54,18 +32,18 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn any_octets_are_answered(method in 0..METHODS.len(), body in vec(any::<u8>(), 0..200)) {
-        call(METHODS[method], &body);
+    fn any_octets_are_answered(method in 0..=METHODS.len(), body in vec(any::<u8>(), 0..200)) {
+        call(METHODS.get(method).map_or("Nope.Nope", |(name, _)| name), &body);
     }
 
     #[test]
     fn recorded_requests_with_wrong_octets_are_answered(
-        file in 0..2_usize,
+        file in 0..FILES.len(),
         place in any::<prop::sample::Index>(),
         wrong in vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
         length in any::<prop::sample::Index>(),
     ) {
-        let calls = recorded(["agent_catalog.json", "agent_health.json"][file]);
+        let calls = recorded(FILES[file]);
         let recorded = &calls[place.index(calls.len())];
         let mut body = recorded.request.clone();
         for (place, octet) in wrong {

@@ -35,8 +35,18 @@ async fn call(fixture: &Fixture, method: &str, token: &str, more: Value) -> Call
         "Datacenter": "dc1", "Token": token, "Node": "safe", "Address": "10.0.0.1", "State": "any",
         "ServiceName": "vault", "Service": {"ID": "v", "Service": "vault"}, "Name": "safe",
         "Check": {"CheckID": "c", "ServiceID": "v"}, "Coord": {"Vec": vec![0; 8]}, "Operation": "list",
-        "ID": "00000000-0000-4000-8000-000000000001",
+        "ID": "00000000-0000-4000-8000-000000000001", "Key": "safe", "DirEnt": {"Key": "safe"},
     });
+    match method {
+        "KVS.Apply" => request["Op"] = "set".into(),
+        "Session.Apply" => {
+            (request["Op"], request["Session"]) = ("create".into(), json!({"Node": "safe"}));
+        }
+        "Txn.Apply" | "Txn.Read" => {
+            request["Ops"] = json!([{"KV": {"Verb": "get", "DirEnt": {"Key": "safe"}}}]);
+        }
+        _ => {}
+    }
     for (key, value) in more.as_object().into_iter().flatten() {
         request[key] = value.clone();
     }
@@ -47,9 +57,9 @@ async fn call(fixture: &Fixture, method: &str, token: &str, more: Value) -> Call
 
 async fn guarded() -> Fixture {
     let mut fixture = Fixture::new().await;
-    call(&fixture, "Catalog.Register", "", Value::Null)
-        .await
-        .unwrap();
+    for method in ["Catalog.Register", "KVS.Apply", "Session.Apply"] {
+        call(&fixture, method, "", Value::Null).await.unwrap();
+    }
     let location = Location {
         node: "safe".parse().unwrap(),
         coordinate: Coordinate::START,
@@ -80,7 +90,7 @@ async fn no_method_answers_an_unknown_token() {
 #[tokio::test]
 async fn no_read_shows_a_name_that_the_token_may_not_read() {
     let fixture = guarded().await;
-    for (name, expected) in [("safe", 13), ("vault", 12)] {
+    for (name, expected) in [("safe", 20), ("vault", 12)] {
         let mut showing = 0;
         for (method, _) in METHODS
             .iter()
@@ -124,6 +134,13 @@ async fn no_write_changes_or_replaces_an_entry_that_the_token_may_not_change() {
         ("Catalog.Deregister", "vault", json!({"CheckID": "c"})),
         ("Coordinate.Update", "safe", Value::Null),
         ("Internal.EventFire", "safe", Value::Null),
+        ("KVS.Apply", "safe", Value::Null),
+        ("Session.Apply", "safe", Value::Null),
+        (
+            "Txn.Apply",
+            "vault",
+            json!({"Ops": [{"Service": {"Verb": "delete", "Node": "safe", "Service": {"ID": "v"}}}]}),
+        ),
     ] {
         let answer = call(&fixture, method, token, more.clone()).await;
         assert_eq!(
