@@ -33,7 +33,7 @@ mod unread_bodies {
         ("PUT /v1/agent/check/pass/x", "", 404),
         ("PUT /v1/catalog/nodes", "", 405),
         ("PUT /v1/nope", "", 404),
-        ("PUT /v1/kv/a", "", 501),
+        ("PUT /v1/config", "", 501),
         ("PUT //v1/nope", "", 301),
         ("PUT /v1/catalog/register?ns=x", "", 400),
         (
@@ -100,14 +100,6 @@ mod what_is_not_there {
     async fn a_missing_feature_is_501_with_a_sentence_and_never_a_missing_key() {
         let parts = Parts::start().await;
         for (method, path, text) in [
-            (
-                "GET",
-                "/v1/kv/config/app/?recurse",
-                "herald has no key/value store yet",
-            ),
-            ("PUT", "/v1/kv/a", "herald has no key/value store yet"),
-            ("PUT", "/v1/session/create", "herald has no sessions yet"),
-            ("PUT", "/v1/txn", "herald has no transactions yet"),
             ("POST", "/v1/query", "herald has no prepared queries yet"),
             (
                 "GET",

@@ -47,7 +47,7 @@ async fn a_body_past_the_limit_is_413() {
     assert_eq!(reply.status, 413);
     assert_eq!(
         reply.text(),
-        "request body has 2097153 octets, at most 2097152 are allowed"
+        "Request body(2097153 bytes) too large, max size: 2097152 bytes."
     );
     assert_eq!(reply.header("Connection"), Some("close"));
     assert!(counted(&parts, "Body"));

@@ -49,6 +49,7 @@ async fn every_path_refuses_an_unknown_token() {
     for path in paths().iter().map(String::as_str).chain(["/ui/"]) {
         let mut statuses = Vec::new();
         for (method, body) in [("GET", ""), ("PUT", BODY), ("POST", BODY), ("DELETE", "")] {
+            let body = if path == "/v1/txn" { "[]" } else { body };
             statuses.push(request(parts.address, method, path, &[], body).await.status);
         }
         statuses.retain(|status| *status != 405);

@@ -3,9 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::http::Uri;
 use tokio_util::sync::CancellationToken;
 
 use super::counts::Counts;
+use super::path::KEYS;
 use super::{body, refusals};
 use crate::api::Api;
 use crate::api::turns::Turns;
@@ -52,3 +54,19 @@ pub(crate) struct App {
 
 /// The state that axum hands to handlers.
 pub(crate) type Shared = Arc<App>;
+
+impl App {
+    /// Gives the bounds of a request's body. Values and transactions have limits of their own.
+    pub(crate) fn bounds_of(&self, uri: &Uri) -> body::Bounds {
+        let limits = self.api.limits();
+        let octets_max = match uri.path() {
+            "/v1/txn" => limits.txn_octets_max,
+            path if path.starts_with(KEYS) => limits.value_octets_max,
+            _ => return self.bounds,
+        };
+        body::Bounds {
+            octets_max,
+            ..self.bounds
+        }
+    }
+}

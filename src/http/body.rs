@@ -45,7 +45,7 @@ impl Budget {
 /// 413: more than `octets_max` octets.
 pub(crate) fn validate_length(
     headers: &HeaderMap,
-    octets_max: usize,
+    Bounds { octets_max, .. }: Bounds,
     counts: &Counts,
 ) -> Result<(), ApiError> {
     let announced = headers
@@ -153,7 +153,8 @@ fn hold(
     Some(())
 }
 
+/// Refuses a body in the words of Consul: Terraform splits its state at `too large`.
 fn too_large(found: &str, octets_max: usize) -> ApiError {
-    let text = format!("request body has {found} octets, at most {octets_max} are allowed");
+    let text = format!("Request body({found} bytes) too large, max size: {octets_max} bytes.");
     ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, text).close()
 }

@@ -12,7 +12,7 @@ use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
 
 use crate::api::MethodError;
-use crate::document::{self, Dialect, Fields, Problem};
+use crate::document::{self, Dialect, Fields, Node, Problem};
 use crate::types::{Consistency, Index, RequestContext};
 
 use super::Shared;
@@ -106,7 +106,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Token {
 impl<T: ApiBody> FromRequest<Shared> for ApiJson<T> {
     type Rejection = ApiError;
     async fn from_request(request: Request, app: &Shared) -> Result<Self, ApiError> {
-        let octets = body::read(request.into_body(), app.bounds, &app.bodies, &app.counts).await?;
+        let Octets(octets) = Octets::from_request(request, app).await?;
         decode_body(&octets).map(Self)
     }
 }
@@ -114,7 +114,8 @@ impl<T: ApiBody> FromRequest<Shared> for ApiJson<T> {
 impl FromRequest<Shared> for Octets {
     type Rejection = ApiError;
     async fn from_request(request: Request, app: &Shared) -> Result<Self, ApiError> {
-        let octets = body::read(request.into_body(), app.bounds, &app.bodies, &app.counts).await?;
+        let bounds = app.bounds_of(request.uri());
+        let octets = body::read(request.into_body(), bounds, &app.bodies, &app.counts).await?;
         Ok(Self(octets))
     }
 }
@@ -132,8 +133,12 @@ pub(crate) fn decode_body<T: ApiBody>(octets: &[u8]) -> Result<T, ApiError> {
 /// # Errors
 /// As [`decode_body`].
 pub(crate) fn decode_noting<T: ApiBody>(octets: &[u8]) -> Result<(T, Option<String>), ApiError> {
-    let read = document::read(document::json::parse_body(octets)?, T::DIALECT, T::READER);
-    read.map_err(|mut problems| problems.remove(0).into())
+    Ok(read_body(document::json::parse_body(octets)?)?)
+}
+
+/// Reads a body that is parsed already, as [`decode_noting`] does.
+pub(crate) fn read_body<T: ApiBody>(body: Node) -> Result<(T, Option<String>), Problem> {
+    document::read(body, T::DIALECT, T::READER).map_err(|mut problems| problems.remove(0))
 }
 
 impl From<Problem> for ApiError {

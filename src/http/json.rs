@@ -134,6 +134,11 @@ impl Formatter for HtmlSafeFormatter {
         writer: &mut W,
         fragment: &str,
     ) -> io::Result<()> {
+        // Nearly all texts need no escape, and the compiler tests many octets at a time here.
+        let is_special = |octet| matches!(octet, b'<' | b'>' | b'&' | 0xe2);
+        if !(fragment.bytes()).fold(false, |found, octet| found | is_special(octet)) {
+            return writer.write_all(fragment.as_bytes());
+        }
         let mut rest = fragment;
         while let Some(position) = rest.find(|character| escape(character).is_some()) {
             let (plain, special) = rest.split_at(position);

@@ -54,6 +54,7 @@ mod health;
 mod host;
 mod json;
 mod keyring;
+mod kv;
 mod machine_names;
 mod operator;
 mod path;
@@ -63,8 +64,9 @@ mod refusals;
 mod reply;
 mod routes;
 mod server;
-
+mod session;
 mod status;
+mod txn;
 mod ui;
 
 use app::{App, Shared};
@@ -77,7 +79,10 @@ const GROUPS: &[Group] = &[
     (catalog::routes, None),
     (coordinate::routes, None),
     (health::routes, None),
+    (kv::routes, None),
+    (session::routes, None),
     (status::routes, None),
+    (txn::routes, None),
     (agent::routes, Some(Resource::AGENT)),
     (event::routes, Some(Resource::EVENT)),
     (explain::routes, Some(Resource::OPERATOR)),

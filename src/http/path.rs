@@ -3,6 +3,9 @@
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
+/// The path before a key.
+pub(crate) const KEYS: &str = "/v1/kv/";
+
 /// The path without empty, `.` and `..` segments, also where those dots are percent-encoded
 /// (RFC 3986 §6.2.2.2); a trailing slash stays. Borrowed when it is clean already. Encoded slashes
 /// are data and stay as they are.

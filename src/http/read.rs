@@ -13,7 +13,7 @@ use super::reply;
 use crate::api::wire::{
     DatacenterRequest, Map, NodeRequest, QueryOptions, QuerySource, ServiceRequest,
 };
-use crate::api::{HealthFilter, Lookup, Read, RowIter};
+use crate::api::{Answer, HealthFilter, Lookup, Read, RowIter};
 use crate::metrics::GaugeGuard;
 use crate::types::{Consistency, Index, RequestContext};
 
@@ -22,10 +22,10 @@ const OWN_NODE: &str = "_agent";
 
 /// A GET of the replicated state.
 pub(crate) struct Get {
-    app: Shared,
-    context: RequestContext,
+    pub(crate) app: Shared,
+    pub(crate) context: RequestContext,
     pub(crate) query: Query,
-    tail: String,
+    pub(crate) tail: String,
     /// Whether the answer says that it comes from a cache.
     cached: bool,
 }
@@ -106,37 +106,53 @@ impl Get {
         })
     }
 
-    /// Answers with the body that `encoder` makes of the rows. A long poll ends when the agent stops.
+    /// Answers with the JSON that `encoder` makes of the rows.
     pub(crate) fn answer_with<'a, M: Read>(
         &'a self,
         request: &M::Request<'_>,
         encoder: fn(RowIter<'_, M>) -> serde_json::Result<Vec<u8>>,
     ) -> impl Future<Output = Result<Response, ApiError>> + use<'a, M> {
+        let read = self.read::<M>(request);
+        async move {
+            let respond = move |rows: RowIter<'_, M>| encoder(rows).map(json::body_response);
+            self.respond(read.await?, respond).await
+        }
+    }
+
+    /// Carries a read out. A long poll ends when the agent stops.
+    pub(crate) fn read<'a, M: Read>(
+        &'a self,
+        request: &M::Request<'_>,
+    ) -> impl Future<Output = Result<Answer<M>, ApiError>> + use<'a, M> {
         let (app, context) = (&self.app, &self.context);
         let read = app.api.read::<M>(context, request);
         async move {
             let waits = context.index.is_some_and(|index| index > Index::ZERO);
-            let blocked = waits.then(|| GaugeGuard::new(&app.counts.blocked));
+            let _blocked = waits.then(|| GaugeGuard::new(&app.counts.blocked));
             let Some(answer) = app.stopping.run_until_cancelled(read).await else {
                 return Err(ApiError::internal("agent is stopping")
                     .retry()
                     .close()
                     .indexed());
             };
-            drop(blocked);
-            let answer = answer.map_err(ApiError::of_read)?;
-            let meta = answer.meta;
-            let body = answer
-                .encode(&app.turns, encoder)
-                .await
-                .map_err(ApiError::of_read)?;
-            let mut response = json::body_response(body?);
-            reply::mark(response.headers_mut(), meta, context.consistency);
-            if self.cached {
-                reply::mark_cached(response.headers_mut(), meta.last_contact);
-            }
-            Ok(response)
+            answer.map_err(ApiError::of_read)
         }
+    }
+
+    /// Adds the headers of a read to the response that `encoder` makes of its rows.
+    pub(crate) async fn respond<M: Read>(
+        &self,
+        answer: Answer<M>,
+        encoder: impl FnOnce(RowIter<'_, M>) -> serde_json::Result<Response> + Send + 'static,
+    ) -> Result<Response, ApiError> {
+        let meta = answer.meta;
+        let response = answer.encode(&self.app.turns, encoder).await;
+        let mut response = response.map_err(ApiError::of_read)??;
+        reply::mark(response.headers_mut(), meta, self.context.consistency);
+        if self.cached {
+            reply::mark_cached(response.headers_mut(), meta.last_contact);
+        }
+        Ok(response)
     }
 
     fn selectors(&self) -> Result<ServiceRequest<'_>, ApiError> {

@@ -42,15 +42,20 @@ pub(crate) fn mark_index(headers: &mut HeaderMap, index: Index) {
     headers.insert(INDEX, HeaderValue::from(index.0));
 }
 
+/// Says how fresh an answer is that has no index.
+pub(crate) fn mark_freshness(headers: &mut HeaderMap, known_leader: bool, last_contact: Duration) {
+    let known = HeaderValue::from_static(if known_leader { "true" } else { "false" });
+    let contact = u64::try_from(last_contact.as_millis()).unwrap_or(u64::MAX);
+    headers.insert(KNOWN_LEADER, known);
+    headers.insert(LAST_CONTACT, HeaderValue::from(contact));
+}
+
 /// Adds the headers of a read that failed.
 pub(crate) fn mark_failed_read(headers: &mut HeaderMap) {
     put(headers, Index(1), false, Duration::ZERO);
 }
 
 fn put(headers: &mut HeaderMap, index: Index, known_leader: bool, last_contact: Duration) {
-    let known = HeaderValue::from_static(if known_leader { "true" } else { "false" });
-    let contact = u64::try_from(last_contact.as_millis()).unwrap_or(u64::MAX);
-    headers.insert(INDEX, HeaderValue::from(index.0));
-    headers.insert(KNOWN_LEADER, known);
-    headers.insert(LAST_CONTACT, HeaderValue::from(contact));
+    mark_index(headers, index);
+    mark_freshness(headers, known_leader, last_contact);
 }

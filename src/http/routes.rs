@@ -66,7 +66,7 @@ impl Routes {
         H: Handler<T, Shared>,
         T: 'static,
     {
-        self.add_below(prefix, get(handler), READ)
+        self.methods_below(prefix, get(handler), READ)
     }
 
     /// A write at exactly `path`: PUT.
@@ -84,7 +84,7 @@ impl Routes {
         H: Handler<T, Shared>,
         T: 'static,
     {
-        self.add_below(prefix, put(handler), WRITE)
+        self.methods_below(prefix, put(handler), WRITE)
     }
 
     /// Several methods at exactly `path`; `allow` lists them.
@@ -95,6 +95,17 @@ impl Routes {
         allow: &'static str,
     ) -> Self {
         self.add(path, methods, allow)
+    }
+
+    /// Several methods for everything below `prefix`, which ends in a slash, with a [`Tail`].
+    pub(crate) fn methods_below(
+        self,
+        prefix: &'static str,
+        methods: MethodRouter<Shared, Infallible>,
+        allow: &'static str,
+    ) -> Self {
+        self.add(prefix, methods.clone(), allow)
+            .add(&format!("{prefix}{{*tail}}"), methods, allow)
     }
 
     /// Makes the whole service of these routes and those of `groups`.
@@ -129,16 +140,6 @@ impl Routes {
         self.router = self.router.route(path, methods);
         self
     }
-
-    fn add_below(
-        self,
-        prefix: &str,
-        methods: MethodRouter<Shared, Infallible>,
-        allow: &'static str,
-    ) -> Self {
-        self.add(prefix, methods.clone(), allow)
-            .add(&format!("{prefix}{{*tail}}"), methods, allow)
-    }
 }
 
 fn method_not_allowed(method: &Method, allow: &'static str) -> Response {
@@ -166,11 +167,12 @@ async fn around(
     };
     let zip = accepts_gzip(request.headers());
     let mut pretty = app.control.description().development;
-    let checked = body::validate_length(request.headers(), app.bounds.octets_max, &app.counts)
-        .and_then(|()| Query::parse(request.uri().query().unwrap_or_default()))
-        .and_then(|query| validate_namespace(&query, request.headers()).map(|()| query))
-        .and_then(|query| authorize(&app, guard, &request, &query).map(|()| query))
-        .and_then(|query| Ok((query, tail?.to_owned())));
+    let checked =
+        body::validate_length(request.headers(), app.bounds_of(request.uri()), &app.counts)
+            .and_then(|()| Query::parse(request.uri().query().unwrap_or_default()))
+            .and_then(|query| validate_namespace(&query, request.headers()).map(|()| query))
+            .and_then(|query| authorize(&app, guard, &request, &query).map(|()| query))
+            .and_then(|query| Ok((query, tail?.to_owned())));
     let response = match checked {
         Ok((query, tail)) => {
             pretty |= query.has("pretty");

@@ -33,7 +33,7 @@ use super::counts::{self, Counts, Limit};
 use super::error::ApiError;
 use super::extract::Client;
 use super::host::Hosts;
-use super::path::{clean, escape_html};
+use super::path::{KEYS, clean, escape_html};
 use super::{Config, StartError};
 
 /// Pause after a connection could not be accepted, mostly for want of file descriptors.
@@ -277,8 +277,12 @@ fn redirect(method: &Method, uri: &Uri) -> Option<Response<Body>> {
         let text = "request target has no path";
         return Some(ApiError::bad_request(text).into_response());
     }
-    let Cow::Owned(mut target) = clean(path) else {
-        return None;
+    let mut target = match clean(path) {
+        _ if Some(path) == KEYS.strip_suffix('/') => KEYS.to_owned(),
+        // Many clients repeat a redirected write as a GET, and lose it. The API cleans the key.
+        Cow::Owned(_) if path.starts_with(KEYS) && !method.is_safe() => return None,
+        Cow::Owned(target) => target,
+        Cow::Borrowed(_) => return None,
     };
     if let Some(query) = uri.query() {
         target.push('?');

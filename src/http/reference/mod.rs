@@ -43,7 +43,7 @@ const READ_HEADERS: &str = "\
 X-Consul-Index: Index of the state that the answer shows; the next long poll passes it as `index`.
 X-Consul-KnownLeader: Whether the server that answered knows a leader.
 X-Consul-LastContact: Milliseconds since that server heard from the leader.
-X-Consul-Effective-Consistency: `leader`, `consistent` or `stale`. Reads of coordinates lack it.";
+X-Consul-Effective-Consistency: `leader`, `consistent` or `stale`. Reads of coordinates, keys and sessions lack it.";
 
 /// The errors of every such read.
 const READ_ERRORS: &str = "\

@@ -3,6 +3,8 @@
 use serde_json::{Value as Json, json};
 
 use crate::api::methods::coordinate::{CoordinateUpdate, DatacenterRecord};
+use crate::api::methods::session::SessionRecord;
+use crate::api::methods::txn::TxnReply;
 use crate::api::wire::schema::{Named, Schema as _, list, map, optional, reference};
 use crate::api::wire::{self, DeregisterRequest, RegisterRequest};
 use crate::document::shape::Shape;
@@ -10,6 +12,8 @@ use crate::document::{self, Dialect};
 use crate::http::agent_body::{CheckBody, ServiceBody, UpdateBody};
 use crate::http::extract::ApiBody;
 use crate::http::keyring::KeyBody;
+use crate::http::session::SessionBody;
+use crate::http::txn::TxnBody;
 
 /// Describes the request bodies, the rows of answers, and the records within those.
 pub(super) fn named() -> Named {
@@ -20,6 +24,11 @@ pub(super) fn named() -> Named {
         ("KeyBody", body::<KeyBody>()),
         ("RegisterRequest", body::<RegisterRequest<'_>>()),
         ("ServiceBody", body::<ServiceBody>()),
+        ("SessionBody", body::<SessionBody>()),
+        (
+            "TxnOperationBody",
+            body::<TxnBody>()["properties"]["Ops"]["items"].clone(),
+        ),
         ("UpdateBody", body::<UpdateBody>()),
     ]);
     wire::AgentService::schema(&mut named);
@@ -28,6 +37,8 @@ pub(super) fn named() -> Named {
     wire::NodeServices::schema(&mut named);
     wire::ServiceNode::schema(&mut named);
     DatacenterRecord::schema(&mut named);
+    SessionRecord::schema(&mut named);
+    TxnReply::schema(&mut named);
     named
 }
 
