@@ -132,6 +132,19 @@ impl Server {
         }
     }
 
+    /// Commits as [`Server::commit`] does, but only while this server leads: the command is not handed on.
+    pub(super) async fn commit_as_leader(
+        &self,
+        context: &RequestContext,
+        operations: Vec<Operation>,
+    ) -> Result<(Index, Vec<Reply>), MethodError> {
+        let context = RequestContext {
+            leader_only: true,
+            ..context.clone()
+        };
+        self.commit(&context, operations).await
+    }
+
     /// Has the leader answer a call that needs its memory. Gives `None` if this server leads.
     ///
     /// # Errors

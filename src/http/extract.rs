@@ -89,6 +89,7 @@ impl<S: Send + Sync> FromRequestParts<S> for RequestContext {
             index: index(&query)?,
             wait: wait(&query)?,
             deadline: None,
+            leader_only: false,
             source: client.map(|client| client.0.ip().to_canonical()),
         })
     }

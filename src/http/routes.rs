@@ -32,6 +32,8 @@ use crate::types::RequestContext;
 
 const NAMESPACE: HeaderName = HeaderName::from_static("x-consul-namespace");
 const NO_SNIFF: HeaderName = HeaderName::from_static("x-content-type-options");
+/// Tells clients what a token without rules may do. Without access control it may do everything.
+const DEFAULT_POLICY: HeaderName = HeaderName::from_static("x-consul-default-acl-policy");
 const READ: &str = "OPTIONS,GET";
 const WRITE: &str = "OPTIONS,PUT";
 /// Longer bodies are compressed and indented on a thread that may block.
@@ -186,6 +188,7 @@ async fn around(
     let headers = response.headers_mut();
     headers.insert(VARY, HeaderValue::from_static("Accept-Encoding"));
     headers.insert(NO_SNIFF, HeaderValue::from_static("nosniff"));
+    headers.insert(DEFAULT_POLICY, HeaderValue::from_static("allow"));
     response
 }
 

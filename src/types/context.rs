@@ -37,6 +37,8 @@ pub struct RequestContext {
     pub wait: Option<Duration>,
     /// Longest time the whole call may take; `None` takes the API's default.
     pub deadline: Option<Duration>,
+    /// Whether a write fails on a server that does not lead, where it would else go to the leader.
+    pub leader_only: bool,
     /// The caller's address; `None` is the agent itself.
     pub source: Option<IpAddr>,
 }

@@ -76,6 +76,7 @@ impl<'a> Header<'a> {
                 .ok()
                 .map(Duration::from_nanos),
             deadline: None,
+            leader_only: false,
             source: Some(source.to_canonical()),
         }
     }

@@ -73,6 +73,8 @@ struct Caller {
     answer: Option<oneshot::Sender<Result<Outcome, SubmitError>>>,
     /// Whether the command was given to a leader, so that it may have been carried out.
     sent: bool,
+    /// See [`RequestContext::leader_only`].
+    leader_only: bool,
 }
 
 impl Caller {
@@ -182,14 +184,19 @@ impl Proposer {
         let command = stored::encode(&command);
         validate_size(&command)?;
         loop {
-            match self.try_once(command.clone(), start + limit).await? {
+            match self
+                .try_once(context, command.clone(), start + limit)
+                .await?
+            {
                 Ok(outcome) => return Ok(outcome),
                 Err(SubmitError::Unknown) => return Err(self.late(limit)),
                 Err(SubmitError::Stopped) => return Err(ProposeError::NoLeader),
                 Err(SubmitError::NotLeading) if self.core.is_full() => {
                     return Err(ProposeError::NoRoom);
                 }
-                Err(SubmitError::NotLeading) if clock::now() >= hold_until => {
+                Err(SubmitError::NotLeading)
+                    if context.leader_only || clock::now() >= hold_until =>
+                {
                     return Err(ProposeError::NoLeader);
                 }
                 Err(SubmitError::NoRoom) if clock::now() >= hold_until => {
@@ -207,6 +214,7 @@ impl Proposer {
     /// One way through the queue.
     async fn try_once(
         &self,
+        context: &RequestContext,
         command: Bytes,
         until: Instant,
     ) -> Result<Result<Outcome, SubmitError>, ProposeError> {
@@ -214,6 +222,7 @@ impl Proposer {
         let caller = Caller {
             answer: Some(answer),
             sent: false,
+            leader_only: context.leader_only,
         };
         let queued = self.queue.try_send(QueuedCommand { command, caller });
         queued.map_err(|error| match error {

@@ -36,7 +36,7 @@ pub(super) fn key(text: &str) -> Result<Cow<'_, str>, KeyError> {
         0 => Err(KeyError::Missing),
         // Decoders put U+FFFD in the place of octets that are no UTF-8.
         _ if key.contains(['\0', '\u{fffd}']) => Err(KeyError::Character(cut(text))),
-        ..=KEY_OCTETS_MAX => Ok(key),
+        1..=KEY_OCTETS_MAX => Ok(key),
         octets => Err(KeyError::Length(octets)),
     }
 }

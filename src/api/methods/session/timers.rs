@@ -10,15 +10,15 @@ use std::time::Duration;
 use prometheus_client::metrics::counter::Counter;
 use tokio::time::Instant;
 
+use crate::api::Api;
 use crate::api::server::Server;
-use crate::api::{Api, MethodError};
 use crate::clock;
 use crate::metrics::Metrics;
 use crate::store::kv::LockDelays;
 use crate::store::session::{self, Session, Sessions};
 use crate::store::{Operation, Row, State};
 use crate::task::Tasks;
-use crate::types::{Consistency, Index, RequestContext};
+use crate::types::{Index, RequestContext};
 
 /// A session ends after this many times its TTL, as in Consul. Clients count on that.
 const TTL_FACTOR: u32 = 2;
@@ -28,8 +28,6 @@ const ENDS_MAX: usize = 256;
 const REST_FACTOR: u32 = 20;
 /// Pause after a command that failed.
 const RETRY: Duration = Duration::from_millis(100);
-/// Longest wait for a command. A short one keeps a deposed leader from handing it to its successor late.
-const COMMIT_DEADLINE: Duration = Duration::from_secs(1);
 
 /// Names a timer by the index that started it, and by its length.
 pub(super) type Timer = (Index, Duration);
@@ -121,7 +119,7 @@ pub(in crate::api) fn start(api: &Api, metrics: &Metrics, tasks: &Tasks) {
                 Err(_) => return,
             };
             tokio::select! {
-                () = lead(&server, term, &expired) => {}
+                () = lead(&server, &expired) => {}
                 _ = status.wait_for(|status| !status.leads() || status.term != term) => {}
             }
             // Nobody could renew while this server had no majority.
@@ -130,7 +128,7 @@ pub(in crate::api) fn start(api: &Api, metrics: &Metrics, tasks: &Tasks) {
     });
 }
 
-async fn lead(server: &Server, term: u64, expired: &Counter) {
+async fn lead(server: &Server, expired: &Counter) {
     let mut sessions = server.reader.watch(&Sessions::scope_of(None).into());
     let mut delays = server.reader.watch(&LockDelays::below("").into());
     loop {
@@ -140,8 +138,12 @@ async fn lead(server: &Server, term: u64, expired: &Counter) {
         if !ends.is_empty() {
             let is_session = |end: &&Operation| matches!(end, Operation::Session(_));
             let count = ends.iter().filter(is_session).count() as u64;
-            match commit(server, term, ends).await {
-                Ok(()) => drop(expired.inc_by(count)),
+            // A leader that was paused has missed renewals: its successor must not take this command.
+            match server
+                .commit_as_leader(&RequestContext::default(), ends)
+                .await
+            {
+                Ok(_) => drop(expired.inc_by(count)),
                 Err(error) => {
                     tracing::debug!("sessions or lock-delays were not ended, will retry: {error}");
                     tokio::time::sleep(RETRY).await;
@@ -156,18 +158,4 @@ async fn lead(server: &Server, term: u64, expired: &Counter) {
         }
         tokio::time::sleep_until(rested).await;
     }
-}
-
-/// Commits `ends` if this server still leads: one that was paused has missed its successor's renewals.
-async fn commit(server: &Server, term: u64, ends: Vec<Operation>) -> Result<(), MethodError> {
-    server.raft.fresh(Consistency::Consistent).await?;
-    let status = server.raft.status();
-    if !status.leads() || status.term != term {
-        return Err(crate::raft::FreshError::NoLeader.into());
-    }
-    let context = RequestContext {
-        deadline: Some(COMMIT_DEADLINE),
-        ..RequestContext::default()
-    };
-    server.commit(&context, ends).await.map(drop)
 }

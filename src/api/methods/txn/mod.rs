@@ -110,7 +110,7 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
         let (found, failures) = match outcome {
             Ok(Results { found: Some(found) }) => (found, Vec::new()),
             Ok(Results { found: None }) => {
-                return Err(without_results(WRITES, "the leader changed meanwhile"));
+                return Err(without_results(WRITES, "another server has them"));
             }
             Err(Refusal(failures)) => (Vec::new(), failures),
         };
@@ -118,7 +118,7 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
         let encode = move || reply(&found, failures, meta, &datacenter);
         match octets {
             ..=SMALL_OCTETS_MAX => Ok(encode()),
-            ..=RESULTS_OCTETS_MAX => {
+            _ if octets <= RESULTS_OCTETS_MAX => {
                 let encoded = server.unreplicated::<Turns>().run(encode).await;
                 encoded.map_err(|error| without_results(WRITES, &error.to_string()))
             }
@@ -141,7 +141,7 @@ async fn commit(
         }
     }
     match server
-        .commit(context, vec![Operation::Transaction(steps)])
+        .commit_as_leader(context, vec![Operation::Transaction(steps)])
         .await
     {
         Ok((_, mut replies)) => Ok(Ok(match replies.pop() {

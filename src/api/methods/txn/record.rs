@@ -6,7 +6,7 @@ use crate::api::methods::kv::KeyRecord;
 use crate::api::wire::{
     DeregisterRequest, HealthCheck, Node, NodeService, QueryOptions, RegisterRequest, Text, record,
 };
-use crate::document::{Fields, from_field};
+use crate::document::{Fields, Value, from_field};
 use crate::store::catalog::{Deregistration, NodeEntry};
 use crate::store::kv::Verb;
 use crate::store::txn::{CatalogStep, Found, Step};
@@ -92,7 +92,11 @@ record! {
 }
 
 from_field! {
-    TxnOperation<'_> => |field| field.object(operation),
+    TxnOperation<'_> => |field| match field.node.value {
+        // Skipping it would shift the places in errors.
+        Value::Null => field.refuse("expected an object, got null"),
+        _ => field.object(operation),
+    },
 }
 
 fn operation(fields: &mut Fields<'_>) -> TxnOperation<'static> {

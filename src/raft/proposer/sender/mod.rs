@@ -174,8 +174,12 @@ async fn answer(core: &Core, answered: Vec<(Caller, Result<Outcome, SubmitError>
 }
 
 /// Gives a batch to the leader. Followers get the outcomes of their forwarded commands.
-async fn send(core: &Core, epoch: u64, batch: Batch) -> OwnOutcomes {
+async fn send(core: &Core, epoch: u64, mut batch: Batch) -> OwnOutcomes {
     let way = core.way();
+    let stays = |it: &mut QueuedCommand| it.caller.leader_only && !matches!(way, Destination::Here);
+    for queued in batch.own.extract_if(.., stays) {
+        queued.caller.answer(Err(SubmitError::NotLeading));
+    }
     let sent = !matches!(way, Destination::Nowhere);
     let split = |queued: QueuedCommand| {
         let mut caller = queued.caller;

@@ -74,6 +74,7 @@ fn queued() -> (
 ) {
     let (answer, outcome) = oneshot::channel();
     let caller = Caller {
+        leader_only: false,
         answer: Some(answer),
         sent: false,
     };
