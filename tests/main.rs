@@ -29,6 +29,7 @@ mod http;
 mod http_clients;
 mod http_limits;
 mod interop;
+mod keys;
 mod local_disk;
 mod members;
 mod names;

@@ -6,6 +6,7 @@
 
 mod departures;
 mod errors;
+mod keys;
 mod quiet;
 mod reads;
 mod registration;

@@ -1,0 +1,68 @@
+//! Keys, sessions and transactions through the agent.
+
+use serde_json::json;
+
+use super::pair;
+use crate::keys::{acquires, on_key, said, send, session, transact};
+
+#[tokio::test]
+async fn the_agent_passes_on_keys_sessions_and_transactions() {
+    let Some(pair) = pair(113).await else {
+        return;
+    };
+    let at = pair.agent.http();
+    super::within(30, "the agent has its check", async || {
+        send(at, "GET health/node/c", "").await.json()[0].is_object()
+    })
+    .await;
+    let id = session(at, json!({"TTL": "1h", "Behavior": "delete"})).await;
+    assert!(acquires(at, "a/lock", &id).await);
+    assert_eq!(
+        said(at, "PUT kv/a/b/c?flags=7&cas=0", "v").await,
+        "200 true"
+    );
+    assert_eq!(said(at, "PUT kv/a/b/c?cas=0", "w").await, "200 false");
+    assert_eq!(
+        send(at, &format!("PUT session/renew/{id}"), "")
+            .await
+            .json()[0]["Node"],
+        "c"
+    );
+    for path in [
+        "kv/a/b/c",
+        "kv/a?recurse",
+        "kv/a/?keys&separator=/",
+        "session/node/c",
+    ] {
+        assert_eq!(pair.agree(&format!("/v1/{path}")).await.status, 200);
+    }
+
+    let node = json!({"Node": {"Verb": "set", "Node": {"Node": "x", "Address": "10.0.0.1"}}});
+    let service =
+        json!({"Service": {"Verb": "set", "Node": "x", "Service": {"ID": "s", "Service": "s"}}});
+    let check = json!({"Check": {"Verb": "set", "Check": {"Node": "x", "CheckID": "c"}}});
+    let written = transact(at, &[node, service, check, on_key("set", "t")])
+        .await
+        .json();
+    assert_eq!(
+        written["Results"][2]["Check"]["Status"], "critical",
+        "{written}"
+    );
+    let read = transact(at, &[on_key("get", "t")]).await.json();
+    assert_eq!(read["Results"][0]["KV"]["Value"], "dg==");
+    assert_eq!(transact(at, &[on_key("cas", "t")]).await.status, 409);
+
+    let wait = format!(
+        "GET kv/a/lock?index={}",
+        send(at, "GET kv/a/lock", "").await.index()
+    );
+    let destroy = format!("PUT session/destroy/{id}");
+    let (gone, _) = tokio::join!(send(at, &wait, ""), send(at, &destroy, ""));
+    assert_eq!(gone.status, 404);
+    assert_eq!(
+        send(at, &format!("PUT session/renew/{id}"), "")
+            .await
+            .status,
+        404
+    );
+}
