@@ -22,7 +22,9 @@ mod doubt;
 mod drain;
 mod failing;
 mod history;
+mod keys;
 mod load;
+mod locks;
 mod network;
 
 /// An API and the pools behind it.

@@ -1,5 +1,5 @@
-//! Registers, deregisters and reads at all servers while servers are killed, stopped, ended and
-//! started again: what clients saw must have an order (linearizability).
+//! Registers, deregisters, reads and takes locks at all servers while servers are killed, stopped, cut
+//! off, ended and started again: what clients saw must have an order (linearizability).
 //!
 //! The choices of clients and faults come from a seed, which is printed; how they fall together does
 //! not, so the same seed makes a similar run, not the same. To repeat one, or for a long one:
@@ -22,10 +22,12 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
+use super::locks::{self, Locks};
 use crate::support::cluster::{Server, TestCluster, within};
 use crate::support::history::{
     Counts, Ending, History, Keys, Operation, assert_linearizable, client,
 };
+use crate::support::network::{Cut, Network};
 
 /// How many keys are in use at a time, and how many clients each has.
 const KEYS: usize = 4;
@@ -90,7 +92,7 @@ impl Faults {
     }
 
     /// Does something to the leader or, before the last fault is over, to any server.
-    async fn next(&mut self, cluster: &mut TestCluster) {
+    async fn next(&mut self, cluster: &mut TestCluster, network: Option<&Network>) {
         let (whose, place) = if self.random.random_range(0..3) > 0 {
             ("the leader", cluster.elects().await)
         } else {
@@ -100,8 +102,14 @@ impl Faults {
             )
         };
         let server = &mut cluster.servers[place];
-        let what = match (self.random.random_range(0..7), whose) {
-            (0..2, _) => {
+        let what = match (self.random.random_range(0..9), network) {
+            (7.., Some(network)) => {
+                network.cut(place, [Cut::Off, Cut::Deaf][self.random.random_range(0..2)]);
+                self.pause(1_000..2_500).await;
+                network.heal(place);
+                "cut off"
+            }
+            (0..2 | 7.., _) => {
                 server.kill();
                 self.pause(0..1_500).await;
                 server.start();
@@ -113,7 +121,7 @@ impl Faults {
                 server.signal(Signal::SIGCONT);
                 "stopped"
             }
-            (4..6, _) => {
+            (4 | 5, _) => {
                 server.terminate().await;
                 self.pause(0..1_000).await;
                 server.start();
@@ -129,6 +137,8 @@ impl Faults {
             ("killed", "the leader") => "the leader killed",
             ("stopped", "the leader") => "the leader stopped",
             ("ended", "the leader") => "the leader ended",
+            ("cut off", "the leader") => "the leader cut off",
+            ("cut off", _) => "a server cut off",
             ("killed", _) => "a server killed",
             ("stopped", _) => "a server stopped",
             ("ended", _) => "a server ended",
@@ -146,8 +156,14 @@ fn setting(name: &str) -> Option<u64> {
 }
 
 /// Clients of all servers until `faults` have been going on for `length`.
-async fn run(cluster: &mut TestCluster, seed: u64, length: Duration, keys: &[Keys]) -> Faults {
-    let ips: Vec<_> = cluster.servers.iter().map(|server| server.ip).collect();
+async fn run(
+    cluster: &mut TestCluster,
+    network: Option<&Network>,
+    (seed, length): (u64, Duration),
+    keys: &[Keys],
+    locks: &Locks,
+) -> Faults {
+    let ips: Vec<_> = cluster.servers.iter().map(|server| server.client).collect();
     let running = Cell::new(true);
     let clients = (0..keys.len() * CLIENTS).map(|number| {
         let random = StdRng::seed_from_u64(seed.wrapping_add(1 + number as u64));
@@ -164,6 +180,10 @@ async fn run(cluster: &mut TestCluster, seed: u64, length: Duration, keys: &[Key
         let keys = &keys[number % keys.len()];
         client(number, keys, random, || running.get(), carry_out)
     });
+    let contenders = (1..=CLIENTS as u64).map(|number| {
+        let random = StdRng::seed_from_u64(seed.wrapping_sub(number));
+        locks.client(&ips, random, || running.get())
+    });
     let mut faults = Faults {
         random: StdRng::seed_from_u64(seed),
         counts: BTreeMap::new(),
@@ -171,13 +191,13 @@ async fn run(cluster: &mut TestCluster, seed: u64, length: Duration, keys: &[Key
     let disturb = async {
         let until = clock::now() + length;
         while clock::now() < until {
-            faults.next(cluster).await;
+            faults.next(cluster, network).await;
         }
         // What is under way ends while all is well again.
         cluster.elects().await;
         running.set(false);
     };
-    tokio::join!(disturb, join_all(clients));
+    tokio::join!(disturb, join_all(clients), join_all(contenders));
     faults
 }
 
@@ -188,7 +208,7 @@ async fn read_all(cluster: &TestCluster, keys: &[Keys]) {
         let server = &cluster.servers[place % cluster.servers.len()];
         within(async || {
             let number = history.called(Operation::Read, usize::MAX);
-            let ending = ask(server.ip, PATIENT, &key, Operation::Read).await;
+            let ending = ask(server.client, PATIENT, &key, Operation::Read).await;
             history.ended(number, ending);
             ending != Ending::Unknown
         })
@@ -201,14 +221,38 @@ async fn reads_and_changes_have_an_order_whatever_happens_to_servers() {
     let seed = setting("HERALD_HISTORY_SEED").unwrap_or_else(|| rand::random::<u32>().into());
     let seconds = setting("HERALD_HISTORY_SECONDS").unwrap_or(12);
     eprintln!("HERALD_HISTORY_SEED={seed} HERALD_HISTORY_SECONDS={seconds}");
-    let mut cluster = TestCluster::start(71, 3).await;
+    // Without namespaces the run goes on, but cuts nobody off.
+    let network = Network::new("history", 3);
+    let mut cluster = TestCluster::empty(71);
+    match &network {
+        Some(network) => cluster = network.cluster_with(3, &[locks::FLAG]).await,
+        None => (1..=3)
+            .for_each(|number| _ = cluster.add(number, &["-bootstrap-expect=3", locks::FLAG])),
+    }
+    let node = json!({"Node": locks::NODE, "Address": "10.0.0.1"});
+    within(async || {
+        cluster.servers[0]
+            .put("/v1/catalog/register", &node)
+            .await
+            .is_ok()
+    })
+    .await;
+    let locks = Locks::default();
     let keys: Vec<_> = (0..KEYS)
         .map(|number| Keys::new(&format!("key{number}")))
         .collect();
     let length = Duration::from_secs(seconds);
-    let faults = run(&mut cluster, seed, length, &keys).await;
+    let faults = run(
+        &mut cluster,
+        network.as_ref(),
+        (seed, length),
+        &keys,
+        &locks,
+    )
+    .await;
     read_all(&cluster, &keys).await;
     let counts: Counts = assert_linearizable(&keys);
+    locks.assert_linearizable(&cluster.servers[0].http()).await;
     eprintln!("{counts:?}\n{:?}", faults.counts);
     for server in &cluster.servers {
         eprintln!("{}: {:?}", server.name, server.digest().await);

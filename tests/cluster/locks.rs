@@ -1,0 +1,336 @@
+//! Clients that contend for a lock during the run of `history`, and the verdict on what they saw.
+//!
+//! The model is one key with its value and holder, and the sessions that have ended. A history has an
+//! order in it only if no two sessions held the lock at once and no write was lost or invented. A session
+//! may also expire, but not before twice its TTL has passed since its last renewal was sent.
+
+use std::cell::RefCell;
+use std::net::Ipv4Addr;
+use std::rc::Rc;
+use std::time::Duration;
+
+use herald::client::http::{HttpClient, Method, RequestError};
+use herald::clock;
+use rand::RngExt;
+use rand::rngs::StdRng;
+use serde_json::{Value, json};
+use todc_utils::{Action, History, Specification, WGLChecker};
+use tokio::time::Instant;
+
+/// The node of all sessions, which has no agent.
+pub(super) const NODE: &str = "node-locks";
+/// The flag with which servers accept [`TTL`].
+pub(super) const FLAG: &str = r#"-hcl=session_ttl_min = "500ms""#;
+const TTL: Duration = Duration::from_millis(500);
+/// The search is exponential in open operations, so a key is retired after so many calls, calls of
+/// unknown fate, or sessions.
+const BOUNDS: [usize; 3] = [80, 3, 6];
+
+/// A request; sessions and values are numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Request {
+    Acquire(usize, usize),
+    Release(usize, usize),
+    Write(usize),
+    Read,
+    Renew(usize),
+    /// The session is destroyed, or expires.
+    End(usize),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Answer {
+    Done,
+    Refused,
+    NoSession,
+    Saw(Key),
+}
+
+/// The value and the holder; `None` for a missing key.
+type Key = Option<(usize, Option<usize>)>;
+
+/// A request and its answer. Without an answer it may be carried out at any later time, or never.
+#[derive(Clone, Copy, Debug)]
+struct Call {
+    request: Request,
+    sent: Instant,
+    answer: Option<(Answer, Instant)>,
+}
+
+struct Lock;
+
+impl Specification for Lock {
+    /// The key, and a bit for each session that has ended.
+    type State = (Key, u64);
+    type Operation = Call;
+
+    fn init() -> Self::State {
+        (None, 0)
+    }
+
+    fn apply(call: &Call, &(key, ended): &Self::State) -> (bool, Self::State) {
+        let holder = key.and_then(|(_, holder)| holder);
+        let (answer, key) = match call.request {
+            Request::Acquire(by, _) | Request::Renew(by) if ended & (1 << by) != 0 => {
+                (Answer::NoSession, key)
+            }
+            Request::Acquire(by, value) if holder.is_none_or(|it| it == by) => {
+                (Answer::Done, Some((value, Some(by))))
+            }
+            Request::Release(by, value) if holder == Some(by) => {
+                (Answer::Done, Some((value, None)))
+            }
+            Request::Acquire(..) | Request::Release(..) => (Answer::Refused, key),
+            Request::Write(value) => (Answer::Done, Some((value, holder))),
+            Request::Read => (Answer::Saw(key), key),
+            // Odd sessions delete their keys.
+            Request::End(by) if holder == Some(by) => (
+                Answer::Done,
+                key.filter(|_| by % 2 == 0).map(|(value, _)| (value, None)),
+            ),
+            Request::Renew(_) | Request::End(_) => (Answer::Done, key),
+        };
+        let ends = if let Request::End(by) = call.request {
+            1 << by
+        } else {
+            0
+        };
+        (
+            call.answer.is_none_or(|(seen, _)| seen == answer),
+            (key, ended | ends),
+        )
+    }
+}
+
+/// The history of one key.
+#[derive(Debug, Default)]
+struct Round {
+    number: usize,
+    /// The id of each session, and when its creation or its last accepted renewal was sent.
+    sessions: Vec<(String, Instant)>,
+    calls: Vec<Call>,
+    /// The last number that was handed out for a value.
+    values: usize,
+}
+
+impl Round {
+    fn is_full(&self) -> bool {
+        let unknown = self.calls.iter().filter(|call| call.answer.is_none());
+        let counts = [self.calls.len(), unknown.count(), self.sessions.len()];
+        counts
+            .into_iter()
+            .zip(BOUNDS)
+            .any(|(count, most)| count >= most)
+    }
+
+    fn has_order(&self) -> bool {
+        let expiries = self
+            .sessions
+            .iter()
+            .enumerate()
+            .map(|(by, (_, renewed))| Call {
+                request: Request::End(by),
+                sent: *renewed + 2 * TTL,
+                answer: None,
+            });
+        let mut actions = Vec::new();
+        for (number, call) in self.calls.iter().copied().chain(expiries).enumerate() {
+            let answered = call.answer.map(|(_, time)| time);
+            actions.push(((false, Some(call.sent)), (number, Action::Call(call))));
+            actions.push((
+                (answered.is_none(), answered),
+                (number, Action::Response(call)),
+            ));
+        }
+        actions.sort_by_key(|(time, _)| *time);
+        let actions: Vec<_> = actions.into_iter().map(|(_, action)| action).collect();
+        actions.is_empty() || WGLChecker::<Lock>::is_linearizable(History::from_actions(actions))
+    }
+}
+
+/// Keys that follow each other.
+#[derive(Debug, Default)]
+pub(super) struct Locks(RefCell<Vec<Rc<RefCell<Round>>>>);
+
+impl Locks {
+    fn current(&self) -> Rc<RefCell<Round>> {
+        let mut rounds = self.0.borrow_mut();
+        if rounds.last().is_none_or(|round| round.borrow().is_full()) {
+            let number = rounds.len();
+            rounds.push(Rc::new(RefCell::new(Round {
+                number,
+                ..Round::default()
+            })));
+        }
+        Rc::clone(rounds.last().unwrap())
+    }
+
+    /// Is one client of the servers at `ips` for as long as `goes_on`.
+    pub(super) async fn client(
+        &self,
+        ips: &[Ipv4Addr],
+        mut random: StdRng,
+        goes_on: impl Fn() -> bool,
+    ) {
+        let mut own = None;
+        while goes_on() {
+            tokio::time::sleep(Duration::from_millis(random.random_range(0..50))).await;
+            let address = format!("{}:8500", ips[random.random_range(0..ips.len())]);
+            let limit = Duration::from_millis([300, 1_500, 5_000][random.random_range(0..3)]);
+            let http = HttpClient::new(address.parse().unwrap(), None, limit);
+            let round = self.current();
+            let number = round.borrow().number;
+            let Some((_, by)) = own.filter(|(of, _)| *of == number) else {
+                own = create(&http, &round, random.random())
+                    .await
+                    .map(|by| (number, by));
+                continue;
+            };
+            round.borrow_mut().values += 1;
+            let value = round.borrow().values;
+            let request = match random.random_range(0..40) {
+                0..12 => Request::Acquire(by, value),
+                12..18 => Request::Release(by, value),
+                18..22 => Request::Write(value),
+                22..32 => Request::Read,
+                32..38 => Request::Renew(by),
+                38 => Request::End(by),
+                _ => {
+                    // Long enough for the session to expire.
+                    tokio::time::sleep(TTL * 5 / 2).await;
+                    Request::Renew(by)
+                }
+            };
+            if ask(&http, &round, request).await == Some(Answer::NoSession) {
+                own = None;
+            }
+        }
+    }
+
+    /// Reads each key once more, and demands that every history has an order.
+    pub(super) async fn assert_linearizable(self, http: &HttpClient) {
+        let mut counts = std::collections::BTreeMap::<String, usize>::new();
+        for round in self.0.take() {
+            crate::support::cluster::within(async || {
+                ask(http, &round, Request::Read).await.is_some()
+            })
+            .await;
+            let round = round.take();
+            assert!(round.has_order(), "no order explains {round:#?}");
+            for call in round.calls {
+                let word = |text: String| text.split('(').next().unwrap().to_owned();
+                let answer = call
+                    .answer
+                    .map_or("Unknown".to_owned(), |it| word(format!("{:?}", it.0)));
+                *counts
+                    .entry(format!("{} {answer}", word(format!("{:?}", call.request))))
+                    .or_default() += 1;
+            }
+        }
+        eprintln!("locks: {counts:?}");
+        assert!(counts.contains_key("Acquire Done") && counts.contains_key("Acquire Refused"));
+    }
+}
+
+/// Creates a session, and gives its number.
+async fn create(http: &HttpClient, round: &RefCell<Round>, deletes: bool) -> Option<usize> {
+    let behavior = if deletes { "delete" } else { "release" };
+    let ttl = format!("{TTL:?}");
+    let body =
+        json!({"Node": NODE, "Checks": [], "TTL": ttl, "LockDelay": 0, "Behavior": behavior});
+    let sent = clock::now();
+    let answer = http.put("/v1/session/create", &body).await.ok()?;
+    let id = serde_json::from_slice::<Value>(&answer.body).unwrap()["ID"].take();
+    let sessions = &mut round.borrow_mut().sessions;
+    if (sessions.len() % 2 == 1) != deletes {
+        // A number that nobody uses, and that expires after the test.
+        sessions.push((String::new(), sent + Duration::from_secs(86_400)));
+    }
+    sessions.push((id.as_str().unwrap().to_owned(), sent));
+    Some(sessions.len() - 1)
+}
+
+/// Sends a request and records it, unless it cannot have had an effect.
+async fn ask(http: &HttpClient, round: &RefCell<Round>, request: Request) -> Option<Answer> {
+    let key = format!("/v1/kv/lock{}", round.borrow().number);
+    let id = |by: usize| round.borrow().sessions[by].0.clone();
+    let (method, path, value) = match request {
+        Request::Acquire(by, value) => (Method::PUT, format!("{key}?acquire={}", id(by)), value),
+        Request::Release(by, value) => (Method::PUT, format!("{key}?release={}", id(by)), value),
+        Request::Write(value) => (Method::PUT, key, value),
+        Request::Read => (Method::GET, key + "?consistent", 0),
+        Request::Renew(by) => (Method::PUT, format!("/v1/session/renew/{}", id(by)), 0),
+        Request::End(by) => (Method::PUT, format!("/v1/session/destroy/{}", id(by)), 0),
+    };
+    let sent = clock::now();
+    let reply = http.send(method, &path, value.to_string().into()).await;
+    let round = &mut *round.borrow_mut();
+    let answer = match (request, reply.map(|it| (it.status.as_u16(), it.text()))) {
+        (Request::Read, Ok((404, _))) => Some(Answer::Saw(None)),
+        (Request::Read, Ok((200, text))) => Some(seen(&text, round)),
+        (Request::Renew(by), Ok((200, _))) => {
+            round.sessions[by].1 = sent;
+            Some(Answer::Done)
+        }
+        (Request::Renew(by), Ok((404, _))) => {
+            // The leader says so from the deadline on. The end may reach the log later, or never.
+            assert!(
+                clock::now() >= round.sessions[by].1 + 2 * TTL
+                    || round.calls.iter().any(|it| it.request == Request::End(by))
+            );
+            return Some(Answer::NoSession);
+        }
+        (Request::Read | Request::Renew(_), _) | (_, Err(RequestError::Connect { .. })) => {
+            return None;
+        }
+        (_, Ok((200, text))) if text == "true" => Some(Answer::Done),
+        (_, Ok((200, _))) => Some(Answer::Refused),
+        (_, Ok((500, text))) if text.starts_with("invalid session") => Some(Answer::NoSession),
+        (_, Ok((500, text))) if text == "No cluster leader" => return None,
+        (_, Ok((500, _)) | Err(_)) => None,
+        (_, Ok(other)) => panic!("{request:?} is answered with {other:?}"),
+    };
+    round.calls.push(Call {
+        request,
+        sent,
+        answer: answer.map(|answer| (answer, clock::now())),
+    });
+    answer
+}
+
+fn seen(text: &str, round: &Round) -> Answer {
+    let entry = serde_json::from_str::<Value>(text).unwrap()[0].take();
+    let value = data_encoding::BASE64.decode(entry["Value"].as_str().unwrap().as_bytes());
+    let value = String::from_utf8(value.unwrap()).unwrap().parse().unwrap();
+    let number = |id| round.sessions.iter().position(|it| it.0 == id).unwrap();
+    Answer::Saw(Some((value, entry["Session"].as_str().map(number))))
+}
+
+#[test]
+fn two_holders_and_lost_or_invented_writes_have_no_order() {
+    use {Answer::*, Request::*};
+    let has_order = |calls: &[(Request, Answer, u64)]| {
+        let begin = clock::now();
+        let call = |&(request, answer, milliseconds)| {
+            let sent = begin + Duration::from_millis(milliseconds);
+            let answer = Some((answer, sent + Duration::from_micros(1)));
+            Call {
+                request,
+                sent,
+                answer,
+            }
+        };
+        let round = Round {
+            sessions: vec![(String::new(), begin); 2],
+            calls: calls.iter().map(call).collect(),
+            ..Round::default()
+        };
+        round.has_order()
+    };
+    let first = (Acquire(0, 1), Done, 1);
+    assert!(has_order(&[first, (Acquire(1, 2), Refused, 2)]));
+    assert!(has_order(&[first, (Acquire(1, 2), Done, 1_001)]));
+    assert!(!has_order(&[first, (Acquire(1, 2), Done, 999)]));
+    assert!(!has_order(&[first, (Read, Saw(None), 2)]));
+    assert!(!has_order(&[first, (Read, Saw(Some((7, Some(0)))), 2)]));
+}
