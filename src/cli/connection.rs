@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 
 use super::environment::{ADDRESS_FILE, switch, value, variable};
+pub(super) use crate::client::http::with_query;
 use crate::client::http::{HttpAddress, HttpClient, encode};
 use crate::tls::{TlsClient, TlsSettings};
 
@@ -167,14 +168,6 @@ impl ServerRead {
 pub(super) fn parameter(name: &str, values: &[String]) -> Vec<String> {
     let pair = |value: &String| format!("{name}={}", encode(value));
     values.iter().map(pair).collect()
-}
-
-/// `path` with a query string, if there are parameters.
-pub(super) fn with_query(path: &str, parameters: &[String]) -> String {
-    match parameters {
-        [] => path.to_owned(),
-        parameters => format!("{path}?{}", parameters.join("&")),
-    }
 }
 
 /// Gives the address that the agent of this container has left, or else the usual one.

@@ -111,13 +111,22 @@ impl HttpClient {
         &self,
         method: Method,
         path: &str,
-        body: String,
+        body: impl Into<Bytes>,
     ) -> Result<(HeaderMap, T), RequestError> {
-        let call = Call(method.clone(), self.address.url(path));
-        let answer = accept(self.send(method, path, body.into()).await?)?;
-        let content = serde_json::from_slice(&answer.body);
-        let content = content.map_err(|error| RequestError::Json(call, error))?;
+        let answer = accept(self.send(method.clone(), path, body.into()).await?)?;
+        let content = self.decode(method, path, &answer.body)?;
         Ok((answer.headers, content))
+    }
+
+    /// Reads the JSON of the answer to a request.
+    pub(super) fn decode<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: &[u8],
+    ) -> Result<T, RequestError> {
+        serde_json::from_slice(body)
+            .map_err(|error| RequestError::Json(Call(method, self.address.url(path)), error))
     }
 
     /// Sends `body` as JSON to `path`.
@@ -266,7 +275,7 @@ async fn collect(
     })
 }
 
-fn accept(answer: HttpAnswer) -> Result<HttpAnswer, RequestError> {
+pub(super) fn accept(answer: HttpAnswer) -> Result<HttpAnswer, RequestError> {
     match answer.status {
         StatusCode::OK => Ok(answer),
         status => Err(RequestError::Status {
@@ -278,6 +287,14 @@ fn accept(answer: HttpAnswer) -> Result<HttpAnswer, RequestError> {
 
 fn broken(call: &Call) -> impl Fn(String) -> RequestError {
     |reason| RequestError::Exchange(call.clone(), reason)
+}
+
+/// `path` with a query string, if there are parameters.
+pub fn with_query(path: &str, parameters: &[String]) -> String {
+    match parameters {
+        [] => path.to_owned(),
+        parameters => format!("{path}?{}", parameters.join("&")),
+    }
 }
 
 /// `text` as part of a path or query: everything but unreserved characters is percent-encoded

@@ -2,6 +2,7 @@
 //! command line, DNS for the demo and the tests.
 //!
 //! `exchange` makes one HTTP request, also for checks, and `explanation` has the answer of `explain`.
+//! `kv` and `session` are typed calls of keys and sessions.
 //! The clients bound what they read and how long they wait; neither knows about agents or the catalog.
 
 pub(crate) mod address;
@@ -11,6 +12,8 @@ pub mod drain;
 pub(crate) mod exchange;
 pub mod explanation;
 pub mod http;
+pub mod kv;
+pub mod session;
 
 /// How a DNS question travels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]

@@ -1,0 +1,202 @@
+//! Typed calls of `/v1/kv`: reads, long polls, writes and deletes of keys.
+
+use std::time::Duration;
+
+use data_encoding::BASE64;
+use hyper::StatusCode;
+use hyper::body::Bytes;
+use itertools::Itertools;
+use serde::de::{DeserializeOwned, Error as _};
+use serde::{Deserialize, Deserializer};
+
+use super::http::{HttpClient, Method, RequestError, accept, encode, with_query};
+
+/// A key with its value and what the store knows of it.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct Entry {
+    /// The whole key.
+    pub key: String,
+    /// The value, decoded.
+    #[serde(deserialize_with = "from_base64")]
+    pub value: Vec<u8>,
+    /// A number that only clients give a meaning.
+    pub flags: u64,
+    /// The session that holds the key's lock.
+    pub session: Option<String>,
+    /// How often the lock was acquired.
+    pub lock_index: u64,
+    /// Index of the write that created the key.
+    pub create_index: u64,
+    /// Index of the last change.
+    pub modify_index: u64,
+}
+
+/// The result of a read, with the index from which a long poll goes on.
+#[derive(Clone, Debug)]
+pub struct Indexed<T> {
+    /// Value of `X-Consul-Index`.
+    pub index: u64,
+    /// The result.
+    pub content: T,
+}
+
+/// Makes a read wait for a change.
+#[derive(Clone, Copy, Debug)]
+pub struct LongPoll {
+    /// Index of the last read; 0 does not wait.
+    pub index: u64,
+    /// Longest wait. The request's own limit grows by it.
+    pub wait: Duration,
+}
+
+/// The condition under which a write is carried out.
+#[derive(Clone, Copy, Debug)]
+pub enum Condition<'a> {
+    /// The write is always carried out.
+    Always,
+    /// The key has this modify index; 0 if it must not exist.
+    Cas(u64),
+    /// This session gets the key's lock.
+    Acquire(&'a str),
+    /// This session holds the key's lock, and gives it up.
+    Release(&'a str),
+}
+
+/// Reads and writes keys through one agent.
+#[derive(Clone, Debug)]
+pub struct KvClient {
+    http: HttpClient,
+    parameters: Vec<String>,
+}
+
+impl KvClient {
+    /// Makes a client that adds `parameters`, such as `dc=dc2` or `stale=`, to each request.
+    pub fn new(http: HttpClient, parameters: Vec<String>) -> Self {
+        Self { http, parameters }
+    }
+
+    /// Reads one key.
+    ///
+    /// # Errors
+    /// [`RequestError`]; a missing key is none.
+    pub async fn get(
+        &self,
+        key: &str,
+        poll: Option<LongPoll>,
+    ) -> Result<Indexed<Option<Entry>>, RequestError> {
+        let Indexed { index, mut content } = self.read(key, Vec::new(), poll).await?;
+        let content = content.pop();
+        Ok(Indexed { index, content })
+    }
+
+    /// Reads all keys that start with `prefix`, sorted.
+    ///
+    /// # Errors
+    /// [`RequestError`]; a prefix without keys is none.
+    pub async fn list(
+        &self,
+        prefix: &str,
+        poll: Option<LongPoll>,
+    ) -> Result<Indexed<Vec<Entry>>, RequestError> {
+        self.read(prefix, vec!["recurse=".to_owned()], poll).await
+    }
+
+    /// Lists the names that start with `prefix`, each cut behind its next `separator` unless that is empty.
+    ///
+    /// # Errors
+    /// [`RequestError`]; a prefix without keys is none.
+    pub async fn keys(
+        &self,
+        prefix: &str,
+        separator: &str,
+        poll: Option<LongPoll>,
+    ) -> Result<Indexed<Vec<String>>, RequestError> {
+        let separator = format!("separator={}", encode(separator));
+        let parameters = vec!["keys=".to_owned(), separator];
+        self.read(prefix, parameters, poll).await
+    }
+
+    /// Writes a key, and tells whether the condition was met.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn put(
+        &self,
+        key: &str,
+        value: &[u8],
+        flags: u64,
+        condition: Condition<'_>,
+    ) -> Result<bool, RequestError> {
+        let mut parameters = vec![format!("flags={flags}")];
+        parameters.extend(match condition {
+            Condition::Always => None,
+            Condition::Cas(index) => Some(format!("cas={index}")),
+            Condition::Acquire(session) => Some(format!("acquire={}", encode(session))),
+            Condition::Release(session) => Some(format!("release={}", encode(session))),
+        });
+        let (path, value) = (self.path(key, parameters), value.to_vec());
+        Ok(self.http.read(Method::PUT, &path, value).await?.1)
+    }
+
+    /// Deletes a key; `false` if it has another modify index than `cas`.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn delete(&self, key: &str, cas: Option<u64>) -> Result<bool, RequestError> {
+        let path = self.path(key, cas.map(|index| format!("cas={index}")));
+        Ok(self.http.read(Method::DELETE, &path, "").await?.1)
+    }
+
+    /// Deletes all keys that start with `prefix`.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn delete_tree(&self, prefix: &str) -> Result<(), RequestError> {
+        let path = self.path(prefix, ["recurse=".to_owned()]);
+        let deleted = self.http.read::<bool>(Method::DELETE, &path, "");
+        deleted.await.map(drop)
+    }
+
+    async fn read<T: DeserializeOwned>(
+        &self,
+        key: &str,
+        mut parameters: Vec<String>,
+        poll: Option<LongPoll>,
+    ) -> Result<Indexed<Vec<T>>, RequestError> {
+        let mut http = self.http.clone();
+        if let Some(LongPoll { index, wait }) = poll {
+            // A wait of zero would mean the agent's default.
+            let milliseconds = wait.as_millis().max(1);
+            parameters.push(format!("index={index}&wait={milliseconds}ms"));
+            // Agents wait up to a sixteenth longer than asked.
+            http.limit += wait + wait / 16;
+        }
+        let path = self.path(key, parameters);
+        let answer = http.send(Method::GET, &path, Bytes::new()).await?;
+        let index = answer.headers.get("x-consul-index");
+        let index: Option<u64> = index.and_then(|value| value.to_str().ok()?.parse().ok());
+        // A 404 without an index comes from something that has no keys at all, such as a proxy.
+        let content = if answer.status == StatusCode::NOT_FOUND && index.is_some() {
+            Vec::new()
+        } else {
+            http.decode(Method::GET, &path, &accept(answer)?.body)?
+        };
+        let index = index.unwrap_or_default().max(1);
+        Ok(Indexed { index, content })
+    }
+
+    fn path(&self, key: &str, parameters: impl IntoIterator<Item = String>) -> String {
+        // Agents answer a read with a redirect where two slashes meet.
+        let path = format!("/v1/kv/{}", key.split('/').map(encode).join("/"));
+        let path = path.chars().dedup_by(|a, b| (*a, *b) == ('/', '/'));
+        let parameters = self.parameters.iter().cloned().chain(parameters);
+        with_query(&path.collect::<String>(), &parameters.collect_vec())
+    }
+}
+
+/// Decodes a value, which is null where it is empty.
+fn from_base64<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
+    let text = Option::<String>::deserialize(deserializer)?.unwrap_or_default();
+    BASE64.decode(text.as_bytes()).map_err(D::Error::custom)
+}
