@@ -25,6 +25,7 @@ mod interruption;
 mod join;
 mod keygen;
 mod keyring;
+mod kv;
 mod leave;
 mod maint;
 mod man;
@@ -97,7 +98,7 @@ macro_rules! commands {
 }
 use commands;
 
-const COMMANDS: [Command; 25] = commands! {
+const COMMANDS: [Command; 26] = commands! {
     "agent" => agent::run(agent::Options): "Runs an agent: HTTP, DNS, checks",
     "catalog" => catalog::run[catalog::COMMANDS]: "Shows datacenters, nodes and services",
     "completion" => completion::run(completion::Options): "Prints completions for a shell",
@@ -113,6 +114,7 @@ const COMMANDS: [Command; 25] = commands! {
     "join" => join::run(join::Options): "Makes an agent join the cluster of others",
     "keygen" => keygen::run(keygen::Options): "Prints a new key for the encryption of gossip",
     "keyring" => keyring::run(keyring::Options): "Lists and changes the keys that encrypt gossip",
+    "kv" => kv::run[kv::COMMANDS]: "Reads, writes and deletes keys",
     "leave" => leave::run(leave::Options): "Makes an agent leave its cluster and stop",
     "maint" => maint::run(maint::Options): "Takes a node or a service out of service and back",
     "man" => man::run(man::Options): "Writes manual pages",

@@ -7,6 +7,7 @@ mod container;
 mod drain;
 mod forward_config;
 mod generated;
+mod kv;
 mod maint;
 mod monitor;
 mod tables;

@@ -98,13 +98,8 @@ async fn flags_must_be_known_and_stand_after_the_command() {
 
 #[tokio::test]
 async fn commands_to_come_say_what_is_missing() {
-    for (name, missing) in [
-        ("kv", "herald has no key/value store"),
-        ("snapshot", "herald does not hand out snapshots"),
-    ] {
-        let text = format!("The command \"{name}\" is not there yet: {missing}.\n");
-        herald(&[name, "get", "-x"]).await.is(1, "", &text);
-    }
+    let text = "The command \"snapshot\" is not there yet: herald does not hand out snapshots.\n";
+    herald(&["snapshot", "get", "-x"]).await.is(1, "", text);
 }
 
 #[tokio::test]

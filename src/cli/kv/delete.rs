@@ -1,0 +1,65 @@
+//! `herald kv delete`: deletes a key, or the keys with a prefix.
+
+use anyhow::{Context, Result, bail, ensure};
+
+use super::shared::{MISSING_KEY, Store, key_argument, print_line};
+use crate::cli::{Exit, block_on, flags};
+
+/// Deletes a key; one that does not exist is no error. With -recurse it deletes all keys that start
+/// with a prefix: foo means food and foo/bar too.
+#[derive(Debug, clap::Parser)]
+pub(super) struct Options {
+    #[command(flatten)]
+    store: Store,
+    /// Delete only if the key has -modify-index.
+    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    cas: bool,
+    /// Index of the key's last change, for -cas.
+    #[arg(long, value_name = "index", default_value_t = 0)]
+    modify_index: u64,
+    /// Delete all keys with this prefix. The prefix "" must be written out: it means all keys.
+    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    recurse: bool,
+    /// The key, or the prefix.
+    key: Vec<String>,
+}
+
+pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
+    let options: Options = flags::parse("kv delete", arguments)?;
+    Ok(block_on(options.delete())??)
+}
+
+impl Options {
+    async fn delete(&self) -> Result<()> {
+        let (key, cas) = (self.key()?, self.cas()?);
+        let client = self.store.client()?;
+        if self.recurse {
+            let deleted = client.delete_tree(key).await;
+            deleted.with_context(|| format!("Error! Did not delete prefix {key}"))?;
+            return print_line(format!("Success! Deleted keys with prefix: {key}").as_bytes());
+        }
+        let deleted = client.delete(key, cas).await;
+        let deleted = deleted.with_context(|| format!("Error deleting key {key}"))?;
+        ensure!(deleted, "Error! Did not delete key {key}: CAS failed");
+        print_line(format!("Success! Deleted key: {key}").as_bytes())
+    }
+
+    fn key(&self) -> Result<&str> {
+        match (key_argument(&self.key)?, self.recurse) {
+            // An unset variable in a script must not empty the store.
+            (None, true) => bail!("{MISSING_KEY}; to delete all keys, give the prefix \"\""),
+            (None | Some(""), false) => bail!(MISSING_KEY),
+            (Some(key), _) => Ok(key),
+        }
+    }
+
+    fn cas(&self) -> Result<Option<u64>> {
+        match (self.cas, self.modify_index) {
+            (false, 0) => Ok(None),
+            (false, _) => bail!("Cannot specify -modify-index without -cas!"),
+            (true, 0) => bail!("Must specify -modify-index with -cas!"),
+            (true, _) if self.recurse => bail!("Cannot specify both -cas and -recurse!"),
+            (true, index) => Ok(Some(index)),
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! `herald kv get`: shows a key, or the keys with a prefix.
+
+use anyhow::{Context, Result, ensure};
+use data_encoding::BASE64;
+
+use super::shared::{MISSING_KEY, READ_FAILED, Store, key_argument, print_line};
+use crate::cli::{Exit, block_on, flags};
+use crate::client::kv::Entry;
+
+/// Shows the value of a key, and fails if there is no such key. With -recurse or -keys it shows all
+/// keys that start with a prefix.
+#[derive(Debug, clap::Parser)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
+pub(super) struct Options {
+    #[command(flatten)]
+    store: Store,
+    /// Show values in base64.
+    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    base64: bool,
+    /// Show also indexes, flags and the session that holds the key's lock.
+    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    detailed: bool,
+    /// Show only the names of the keys with this prefix, up to the next separator.
+    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    keys: bool,
+    /// Show all keys with this prefix, as key:value.
+    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    recurse: bool,
+    /// Text behind which -keys cuts a name; -separator= shows whole names.
+    #[arg(long, value_name = "text", default_value = "/")]
+    separator: String,
+    /// The key, or the prefix.
+    key: Vec<String>,
+}
+
+pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
+    let options: Options = flags::parse("kv get", arguments)?;
+    Ok(block_on(options.get())??)
+}
+
+impl Options {
+    async fn get(&self) -> Result<()> {
+        let key = key_argument(&self.key)?.unwrap_or_default();
+        ensure!(self.keys || self.recurse || !key.is_empty(), MISSING_KEY);
+        let client = self.store.client()?;
+        if self.keys {
+            let names = client.keys(key, &self.separator, None).await;
+            let names = names.context(READ_FAILED)?.content;
+            return names.iter().try_for_each(|it| print_line(it.as_bytes()));
+        }
+        let entries = if self.recurse {
+            client.list(key, None).await.context(READ_FAILED)?.content
+        } else {
+            let entry = client.get(key, None).await.context(READ_FAILED)?.content;
+            vec![entry.with_context(|| format!("Error! No key exists at: {key}"))?]
+        };
+        for (place, entry) in entries.into_iter().enumerate() {
+            if self.detailed && place > 0 {
+                print_line(b"")?;
+            }
+            print_line(&self.show(entry))?;
+        }
+        Ok(())
+    }
+
+    fn show(&self, entry: Entry) -> Vec<u8> {
+        let label = match (self.detailed, self.recurse) {
+            (true, _) => details(&entry),
+            (false, true) => format!("{}:", entry.key),
+            (false, false) => String::new(),
+        };
+        let value = if self.base64 {
+            BASE64.encode(&entry.value).into_bytes()
+        } else {
+            entry.value
+        };
+        [label.into_bytes(), value].concat()
+    }
+}
+
+/// Lays out the fields of an entry, up to where its value follows.
+fn details(entry: &Entry) -> String {
+    let fields = [
+        format!("CreateIndex      {}", entry.create_index),
+        format!("Flags            {}", entry.flags),
+        format!("Key              {}", entry.key),
+        format!("LockIndex        {}", entry.lock_index),
+        format!("ModifyIndex      {}", entry.modify_index),
+        format!(
+            "Session          {}",
+            entry.session.as_deref().unwrap_or("-")
+        ),
+    ];
+    let gap = if entry.value.is_empty() { 0 } else { 12 };
+    format!("{}\nValue{:gap$}", fields.join("\n"), "")
+}

@@ -1,0 +1,99 @@
+//! `herald kv put`: writes a key.
+
+use anyhow::{Context, Result, bail, ensure};
+
+use super::shared::{MISSING_KEY, Store, decode, load, print_line, validate_key};
+use crate::cli::{Exit, block_on, flags};
+use crate::client::kv::Condition;
+
+const WRITE_FAILED: &str = "Error! Failed writing data";
+
+/// Writes a value under a key. Flags stand before the key, so that a value may begin with a dash.
+#[derive(Debug, clap::Parser)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
+pub(super) struct Options {
+    #[command(flatten)]
+    store: Store,
+    /// Write only if -session gets the key's lock.
+    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    acquire: bool,
+    /// The value is given in base64.
+    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    base64: bool,
+    /// Write only if the key has -modify-index; without that, only if the key does not exist.
+    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    cas: bool,
+    /// Number to store with the key; only clients give it a meaning.
+    #[arg(long, value_name = "number", default_value_t = 0)]
+    flags: u64,
+    /// Index of the key's last change, for -cas.
+    #[arg(long, value_name = "index", default_value_t = 0)]
+    modify_index: u64,
+    /// Write only if -session holds the key's lock, and release it.
+    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    release: bool,
+    /// Session for -acquire and -release.
+    #[arg(long, value_name = "id", default_value = "")]
+    session: String,
+    /// The key, then the value: a text, @file, or - for standard input. Without one the value is empty.
+    #[arg(trailing_var_arg = true)]
+    key_and_value: Vec<String>,
+}
+
+pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
+    let options: Options = flags::parse("kv put", arguments)?;
+    Ok(block_on(options.put())??)
+}
+
+impl Options {
+    async fn put(&self) -> Result<()> {
+        let (key, value) = self.key_and_value()?;
+        let condition = self.condition()?;
+        validate_key(key).context(WRITE_FAILED)?;
+        let client = self.store.client()?;
+        let written = client.put(key, &value, self.flags, condition).await;
+        let success = match (written.context(WRITE_FAILED)?, condition) {
+            (true, Condition::Always | Condition::Cas(_)) => "Data written to",
+            (true, Condition::Acquire(_)) => "Lock acquired on",
+            (true, Condition::Release(_)) => "Lock released on",
+            (false, Condition::Always) => bail!("Error! Did not write to {key}"),
+            (false, Condition::Cas(0)) => bail!(
+                "Error! Did not write to {key}: CAS performed with index=0 and key already exists."
+            ),
+            (false, Condition::Cas(_)) => bail!("Error! Did not write to {key}: CAS failed"),
+            (false, Condition::Acquire(_)) => bail!("Error! Did not acquire lock"),
+            (false, Condition::Release(_)) => bail!("Error! Did not release lock"),
+        };
+        print_line(format!("Success! {success}: {key}").as_bytes())
+    }
+
+    fn key_and_value(&self) -> Result<(&str, Vec<u8>)> {
+        let (key, mut value) = match self.key_and_value.as_slice() {
+            [] => bail!(MISSING_KEY),
+            [key] => (key, Vec::new()),
+            [key, value] => (key, load(value)?),
+            all => bail!(
+                "Error! Too many arguments (expected 1 or 2, got {})",
+                all.len()
+            ),
+        };
+        if self.base64 {
+            value = decode(value).context("Error! Cannot base 64 decode data")?;
+        }
+        Ok((key, value))
+    }
+
+    fn condition(&self) -> Result<Condition<'_>> {
+        ensure!(
+            !(self.session.is_empty() && (self.acquire || self.release)),
+            "Error! Missing -session (required with -acquire and -release)"
+        );
+        Ok(match (self.cas, self.acquire, self.release) {
+            (false, false, false) => Condition::Always,
+            (true, false, false) => Condition::Cas(self.modify_index),
+            (false, true, false) => Condition::Acquire(&self.session),
+            (false, false, true) => Condition::Release(&self.session),
+            _ => bail!("Error! Only one of -cas, -acquire and -release can be given"),
+        })
+    }
+}

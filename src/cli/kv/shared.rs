@@ -1,0 +1,86 @@
+//! The flags, arguments and output that the commands of `herald kv` share.
+
+use std::io::{self, IsTerminal as _, Read as _, Write as _};
+
+use anyhow::{Context, Result, bail, ensure};
+use data_encoding::{BASE64, DecodeError};
+
+use crate::cli::connection::{Connection, ServerRead};
+use crate::cli::text::escape_lines;
+use crate::client::kv::KvClient;
+
+pub(super) const MISSING_KEY: &str = "Error! Missing KEY argument";
+pub(super) const READ_FAILED: &str = "Error querying agent";
+
+/// Flags that say whose keys are meant.
+#[derive(Debug, clap::Args)]
+pub(super) struct Store {
+    #[command(flatten)]
+    connection: Connection,
+    #[command(flatten)]
+    read: ServerRead,
+}
+
+impl Store {
+    pub(super) fn client(&self) -> Result<KvClient> {
+        let http = self.connection.client()?;
+        Ok(KvClient::new(http, self.read.parameters()))
+    }
+}
+
+/// Gives the key or prefix that `arguments` name, without the slash that people put before it.
+pub(super) fn key_argument(arguments: &[String]) -> Result<Option<&str>> {
+    match arguments {
+        [] => Ok(None),
+        [key] => Ok(Some(key.strip_prefix('/').unwrap_or(key))),
+        _ => bail!("Too many arguments (expected 1, got {})", arguments.len()),
+    }
+}
+
+/// Refuses a key that cannot be written under its own name.
+pub(super) fn validate_key(key: &str) -> Result<()> {
+    ensure!(!key.is_empty(), "Missing key name");
+    ensure!(
+        !key.starts_with('/'),
+        "Invalid key. Key must not begin with a '/': {key}"
+    );
+    Ok(())
+}
+
+/// Gives the data that an argument stands for: a file behind `@`, standard input for `-`, else itself.
+pub(super) fn load(argument: &str) -> Result<Vec<u8>> {
+    if let Some(path) = argument.strip_prefix('@') {
+        let read = std::fs::read(path);
+        return read.with_context(|| format!("Error! Failed to read file: open {path}"));
+    }
+    if argument != "-" {
+        return Ok(argument.into());
+    }
+    let mut data = Vec::new();
+    let read = io::stdin().read_to_end(&mut data);
+    read.context("Error! Failed to read stdin")?;
+    Ok(data)
+}
+
+/// Decodes base64, which may be broken into lines.
+pub(super) fn decode(mut text: Vec<u8>) -> Result<Vec<u8>, DecodeError> {
+    text.retain(|octet| !b"\r\n".contains(octet));
+    BASE64.decode(&text)
+}
+
+/// Prints data and a line feed: exactly for a file or pipe, escaped for a terminal.
+///
+/// # Errors
+/// The write failed: a backup on a full disk must not look complete. A reader that went away is no error.
+pub(super) fn print_line(data: &[u8]) -> Result<()> {
+    let mut out = io::stdout().lock();
+    let written = if out.is_terminal() {
+        out.write_all(escape_lines(&String::from_utf8_lossy(data)).as_bytes())
+    } else {
+        out.write_all(data)
+    };
+    match written.and_then(|()| out.write_all(b"\n")) {
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+        written => written.context("Error! Failed to write to stdout"),
+    }
+}

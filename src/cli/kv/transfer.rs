@@ -1,0 +1,101 @@
+//! `herald kv export` and `herald kv import`: keys as a JSON list, and back.
+
+use anyhow::{Context, Result, bail};
+use data_encoding::BASE64;
+use serde::{Deserialize, Serialize};
+use serde_json::ser::{PrettyFormatter, Serializer};
+
+use super::shared::{READ_FAILED, Store, decode, key_argument, load, print_line, validate_key};
+use crate::cli::{Exit, block_on, flags};
+use crate::client::kv::Condition;
+
+/// One key of an export.
+#[derive(Serialize, Deserialize)]
+struct ExportEntry {
+    #[serde(alias = "Key")]
+    key: String,
+    #[serde(alias = "Flags", default)]
+    flags: u64,
+    /// The value in base64.
+    #[serde(alias = "Value")]
+    value: Option<String>,
+}
+
+/// Prints the keys that start with a prefix, with flags and values, as JSON for `herald kv import`.
+#[derive(Debug, clap::Parser)]
+pub(super) struct ExportOptions {
+    #[command(flatten)]
+    store: Store,
+    /// The prefix; without one, all keys.
+    prefix: Vec<String>,
+}
+
+pub(super) fn export(arguments: &[String]) -> Result<(), Exit> {
+    let options: ExportOptions = flags::parse("kv export", arguments)?;
+    let prefix = key_argument(&options.prefix)?.unwrap_or_default();
+    let client = options.store.client()?;
+    let entries = block_on(client.list(prefix, None))?.context(READ_FAILED)?;
+    let entries = entries.content.into_iter().map(|entry| ExportEntry {
+        key: entry.key,
+        flags: entry.flags,
+        value: Some(BASE64.encode(&entry.value)),
+    });
+    let mut json = Vec::new();
+    let mut serializer = Serializer::with_formatter(&mut json, PrettyFormatter::with_indent(b"\t"));
+    serde::Serializer::collect_seq(&mut serializer, entries)?;
+    Ok(print_line(&json)?)
+}
+
+/// Writes the keys that `herald kv export` has printed, one after the other. Malformed data writes
+/// none; a key that the agent refuses ends the import there.
+#[derive(Debug, clap::Parser)]
+pub(super) struct ImportOptions {
+    #[command(flatten)]
+    store: Store,
+    /// Write the keys below this prefix.
+    #[arg(long, value_name = "prefix", default_value = "")]
+    prefix: String,
+    /// The JSON itself, @file, or - for standard input.
+    data: Vec<String>,
+}
+
+pub(super) fn import(arguments: &[String]) -> Result<(), Exit> {
+    let options: ImportOptions = flags::parse("kv import", arguments)?;
+    Ok(block_on(options.import())??)
+}
+
+impl ImportOptions {
+    async fn import(&self) -> Result<()> {
+        let failed = |key: &str| format!("Error! Failed writing data for key {key}");
+        // Everything is validated before the first write.
+        let mut writes = Vec::new();
+        for ExportEntry { key, flags, value } in self.entries()? {
+            let value = decode(value.unwrap_or_default().into_bytes())
+                .with_context(|| format!("Error base 64 decoding value for key {key}"))?;
+            let key = match self.prefix.trim_matches('/') {
+                "" => key,
+                prefix => format!("{prefix}/{}", key.trim_start_matches('/')),
+            };
+            validate_key(&key).with_context(|| failed(&key))?;
+            writes.push((key, value, flags));
+        }
+        let client = self.store.client()?;
+        for (key, value, flags) in writes {
+            let written = client.put(&key, &value, flags, Condition::Always).await;
+            written.with_context(|| failed(&key))?;
+            print_line(format!("Imported: {key}").as_bytes())?;
+        }
+        Ok(())
+    }
+
+    fn entries(&self) -> Result<Vec<ExportEntry>> {
+        let json = match self.data.as_slice() {
+            [] => bail!("Error! Missing DATA argument"),
+            [data] if data.is_empty() => bail!("Error! Empty DATA argument"),
+            [data] => load(data)?,
+            all => bail!("Error! Too many arguments (expected 1, got {})", all.len()),
+        };
+        let entries: Option<_> = serde_json::from_slice(&json).context("Cannot unmarshal data")?;
+        Ok(entries.unwrap_or_default())
+    }
+}

@@ -1,0 +1,241 @@
+//! `herald kv`.
+
+use std::fs::File;
+
+use serde_json::{Value, json};
+
+use super::{ask, command, finish, herald, program};
+use crate::support::agent::TestAgent;
+use crate::support::directory::Directory;
+use crate::support::http::get;
+
+const EXPORT: &str = "[
+\t{
+\t\t\"key\": \"a/b\",
+\t\t\"flags\": 0,
+\t\t\"value\": \"aGVsbG8=\"
+\t},
+\t{
+\t\t\"key\": \"a/c/d\",
+\t\t\"flags\": 18446744073709551615,
+\t\t\"value\": \"\"
+\t}
+]
+";
+
+/// Starts an agent with the keys of [`EXPORT`], and `z`.
+async fn filled() -> TestAgent {
+    let agent = TestAgent::start().await;
+    for (arguments, key) in [
+        ("a/b hello", "a/b"),
+        ("-flags=18446744073709551615 a/c/d", "a/c/d"),
+        ("z -5", "z"),
+    ] {
+        let text = format!("Success! Data written to: {key}\n");
+        succeeds(&agent, &format!("put {arguments}"), &text).await;
+    }
+    agent
+}
+
+async fn succeeds(agent: &TestAgent, arguments: &str, out: &str) {
+    ask(agent, &format!("kv {arguments}")).await.is(0, out, "");
+}
+
+async fn fails(agent: &TestAgent, arguments: &str, line: &str) {
+    let finished = ask(agent, &format!("kv {arguments}")).await;
+    finished.is(1, "", &format!("{line}\n"));
+}
+
+async fn field(agent: &TestAgent, key: &str, name: &str) -> Value {
+    let entries = get(agent.http_address(), &format!("/v1/kv/{key}")).await;
+    entries.json()[0][name].clone()
+}
+
+#[tokio::test]
+async fn get_shows_values_names_and_details() {
+    let agent = filled().await;
+    for (arguments, out) in [
+        ("get a/b", "hello\n"),
+        ("get /a//b -stale", "hello\n"),
+        ("get a/c/d", "\n"),
+        ("get -base64 a/b", "aGVsbG8=\n"),
+        ("get -recurse", "a/b:hello\na/c/d:\nz:-5\n"),
+        ("get -recurse -base64 a", "a/b:aGVsbG8=\na/c/d:\n"),
+        ("get -recurse nope", ""),
+        ("get -keys", "a/\nz\n"),
+        ("get -keys -recurse a/", "a/b\na/c/\n"),
+        ("get -keys -separator= a/", "a/b\na/c/d\n"),
+        ("get -keys nope", ""),
+    ] {
+        succeeds(&agent, arguments, out).await;
+    }
+    fails(&agent, "get a", "Error! No key exists at: a").await;
+    let first = field(&agent, "a/b", "ModifyIndex").await;
+    let second = field(&agent, "a/c/d", "ModifyIndex").await;
+    let details = format!(
+        "\
+CreateIndex      {first}
+Flags            0
+Key              a/b
+LockIndex        0
+ModifyIndex      {first}
+Session          -
+Value            hello
+
+CreateIndex      {second}
+Flags            18446744073709551615
+Key              a/c/d
+LockIndex        0
+ModifyIndex      {second}
+Session          -
+Value
+"
+    );
+    succeeds(&agent, "get -detailed -recurse a/", &details).await;
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn values_of_any_octets_come_from_files_and_standard_input_and_back() {
+    let (agent, directory) = (TestAgent::start().await, Directory::new());
+    let address = format!("-http-addr={}", agent.http_address());
+    let (file, octets) = (directory.0.join("value"), b"\xff\0\x1b[2J\n");
+    std::fs::write(&file, octets).unwrap();
+    for (key, value) in [("ü ?#%+", &*format!("@{}", file.display())), ("k", "-")] {
+        let mut put = command(program(), &["kv", "put", &address, key, value]);
+        put.stdin(File::open(&file).unwrap());
+        let text = format!("Success! Data written to: {key}\n");
+        finish(put).await.is(0, &text, "");
+        let mut get = command(program(), &["kv", "get", &address, key]);
+        let output = get.output().await.unwrap();
+        assert_eq!(output.stdout, [&octets[..], b"\n"].concat());
+    }
+    succeeds(&agent, "get -keys", "k\nü ?#%+\n").await;
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn put_with_bad_base64_writes_nothing() {
+    let agent = TestAgent::start().await;
+    let written = "Success! Data written to: k\n";
+    succeeds(&agent, "put -base64 k aGk=", written).await;
+    let text = "Error! Cannot base 64 decode data: invalid symbol at 1";
+    fails(&agent, "put -base64 k a!!!", text).await;
+    succeeds(&agent, "get k", "hi\n").await;
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn cas_writes_and_deletes_only_at_the_index_given() {
+    let agent = TestAgent::start().await;
+    let written = "Success! Data written to: k\n";
+    succeeds(&agent, "put -cas k 1", written).await;
+    let text = "Error! Did not write to k: CAS performed with index=0 and key already exists.";
+    fails(&agent, "put -cas k 2", text).await;
+    let index = field(&agent, "k", "ModifyIndex").await;
+    let cas = format!("-cas -modify-index={index} k");
+    succeeds(&agent, &format!("put {cas} 3"), written).await;
+    let text = "Error! Did not write to k: CAS failed";
+    fails(&agent, &format!("put {cas} 4"), text).await;
+    let text = "Error! Did not delete key k: CAS failed";
+    fails(&agent, &format!("delete {cas}"), text).await;
+    succeeds(&agent, "get k", "3\n").await;
+    let index = field(&agent, "k", "ModifyIndex").await;
+    let arguments = format!("delete -cas -modify-index={index} k");
+    succeeds(&agent, &arguments, "Success! Deleted key: k\n").await;
+    succeeds(&agent, "get -keys", "").await;
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn put_acquires_and_releases_a_lock() {
+    let agent = TestAgent::settled().await;
+    let create = async || {
+        let answer = agent.http.put("/v1/session/create", &json!({})).await;
+        let answer: Value = serde_json::from_slice(&answer.unwrap().body).unwrap();
+        answer["ID"].as_str().unwrap().to_owned()
+    };
+    let (holder, other) = (create().await, create().await);
+    let put = |flag, session| format!("put -{flag} -session={session} k");
+    let acquired = "Success! Lock acquired on: k\n";
+    succeeds(&agent, &put("acquire", &holder), acquired).await;
+    let details = ask(&agent, "kv get -detailed k").await.out;
+    assert!(details.contains(&format!("\nSession          {holder}\n")));
+    for flag in ["acquire", "release"] {
+        let text = format!("Error! Did not {flag} lock");
+        fails(&agent, &put(flag, &other), &text).await;
+    }
+    let released = "Success! Lock released on: k\n";
+    succeeds(&agent, &put("release", &holder), released).await;
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn delete_empties_the_store_only_for_an_explicit_empty_prefix() {
+    let agent = filled().await;
+    let text = "Error! Missing KEY argument; to delete all keys, give the prefix \"\"";
+    fails(&agent, "delete -recurse", text).await;
+    succeeds(&agent, "delete a", "Success! Deleted key: a\n").await;
+    let text = "Success! Deleted keys with prefix: a/c\n";
+    succeeds(&agent, "delete -recurse /a/c", text).await;
+    succeeds(&agent, "get -keys -separator=", "a/b\nz\n").await;
+    let address = format!("-http-addr={}", agent.http_address());
+    let finished = herald(&["kv", "delete", &address, "-recurse", ""]).await;
+    finished.is(0, "Success! Deleted keys with prefix: \n", "");
+    succeeds(&agent, "get -keys", "").await;
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn an_export_is_imported_as_it_was_or_below_a_prefix() {
+    let (agent, directory) = (filled().await, Directory::new());
+    succeeds(&agent, "export a", EXPORT).await;
+    ask(&agent, "kv delete -recurse a").await;
+    succeeds(&agent, "export a", "[]\n").await;
+    let import = format!("import @{}", directory.write("a.json", EXPORT).display());
+    succeeds(&agent, &import, "Imported: a/b\nImported: a/c/d\n").await;
+    succeeds(&agent, "export a", EXPORT).await;
+    let text = "Imported: p/a/b\nImported: p/a/c/d\n";
+    succeeds(&agent, &format!("{import} -prefix=p/"), text).await;
+    succeeds(&agent, "get p/a/b", "hello\n").await;
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn an_export_that_cannot_be_written_fails() {
+    let agent = TestAgent::start().await;
+    let address = format!("-http-addr={}", agent.http_address());
+    let script = "exec \"$0\" kv export $1 >/dev/full";
+    let arguments = ["-c", script, program().to_str().unwrap(), &address];
+    let finished = finish(command("sh".as_ref(), &arguments)).await;
+    let text = "Error! Failed to write to stdout: No space left on device (os error 28)\n";
+    finished.is(1, "", text);
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn mistakes_are_refused_and_write_nothing() {
+    let agent = TestAgent::start().await;
+    let cases = r#"get => Error! Missing KEY argument
+get a b => Too many arguments (expected 1, got 2)
+put => Error! Missing KEY argument
+put a b c => Error! Too many arguments (expected 1 or 2, got 3)
+put /a => Error! Failed writing data: Invalid key. Key must not begin with a '/': /a
+put a @/nope => Error! Failed to read file: open /nope: No such file or directory (os error 2)
+put -acquire a => Error! Missing -session (required with -acquire and -release)
+put -cas -release -session=s a => Error! Only one of -cas, -acquire and -release can be given
+delete / => Error! Missing KEY argument
+delete -cas a => Must specify -modify-index with -cas!
+delete -modify-index=3 a => Cannot specify -modify-index without -cas!
+delete -cas -modify-index=3 -recurse a => Cannot specify both -cas and -recurse!
+import => Error! Missing DATA argument
+import x => Cannot unmarshal data: expected value at line 1 column 1
+import [{"key":"a"},{"key":""}] => Error! Failed writing data for key : Missing key name
+import [{"key":"a"},{"key":"b","value":"!!!!"}] => Error base 64 decoding value for key b: invalid symbol at 0"#;
+    for case in cases.lines() {
+        let (arguments, line) = case.split_once(" => ").unwrap();
+        fails(&agent, arguments, line).await;
+    }
+    succeeds(&agent, "get -keys", "").await;
+    agent.stop().await;
+}
