@@ -9,7 +9,6 @@ use super::Exit;
 /// The refusal of the command `name`; `None` if it is not one of these.
 pub(super) fn refusal(name: &str) -> Option<Exit> {
     let reason = match name {
-        "lock" => "not there yet: locks need a key/value store, and herald has none",
         "snapshot" => "not there yet: herald does not hand out snapshots",
         "acl" | "login" | "logout" => "not offered: herald has no access control lists",
         "config" => "not offered: configuration entries are for a service mesh, and herald is none",

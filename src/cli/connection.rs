@@ -158,9 +158,14 @@ impl Connection {
 impl ServerRead {
     /// These flags as query parameters.
     pub(super) fn parameters(&self) -> Vec<String> {
-        let mut parameters = parameter("dc", self.datacenter.as_slice());
+        let mut parameters = self.datacenter();
         parameters.extend(self.stale.then(|| "stale=".to_owned()));
         parameters
+    }
+
+    /// Gives the query parameter of `-datacenter` alone.
+    pub(super) fn datacenter(&self) -> Vec<String> {
+        parameter("dc", self.datacenter.as_slice())
     }
 }
 

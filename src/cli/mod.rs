@@ -27,6 +27,7 @@ mod keygen;
 mod keyring;
 mod kv;
 mod leave;
+mod lock;
 mod maint;
 mod man;
 mod members;
@@ -98,7 +99,7 @@ macro_rules! commands {
 }
 use commands;
 
-const COMMANDS: [Command; 26] = commands! {
+const COMMANDS: [Command; 27] = commands! {
     "agent" => agent::run(agent::Options): "Runs an agent: HTTP, DNS, checks",
     "catalog" => catalog::run[catalog::COMMANDS]: "Shows datacenters, nodes and services",
     "completion" => completion::run(completion::Options): "Prints completions for a shell",
@@ -116,6 +117,7 @@ const COMMANDS: [Command; 26] = commands! {
     "keyring" => keyring::run(keyring::Options): "Lists and changes the keys that encrypt gossip",
     "kv" => kv::run[kv::COMMANDS]: "Reads, writes and deletes keys",
     "leave" => leave::run(leave::Options): "Makes an agent leave its cluster and stop",
+    "lock" => lock::run(lock::Options): "Runs a program while it holds a lock",
     "maint" => maint::run(maint::Options): "Takes a node or a service out of service and back",
     "man" => man::run(man::Options): "Writes manual pages",
     "members" => members::run(members::Options): "Lists the members of the cluster",

@@ -8,6 +8,7 @@ mod drain;
 mod forward_config;
 mod generated;
 mod kv;
+pub(crate) mod lock;
 mod maint;
 mod monitor;
 mod tables;

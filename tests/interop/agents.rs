@@ -353,7 +353,7 @@ fn serf() -> Option<PathBuf> {
 }
 
 /// The reference, where `.ci/run` puts it; says so if it is not there.
-fn consul() -> Option<PathBuf> {
+pub(super) fn consul() -> Option<PathBuf> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/peers/usr/bin/consul");
     if path.is_file() {
         return Some(path);

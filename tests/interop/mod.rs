@@ -9,6 +9,7 @@ mod client;
 mod cluster;
 mod consul;
 mod doubt;
+mod lock;
 mod pool;
 mod process;
 mod rpc;

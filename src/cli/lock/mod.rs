@@ -1,0 +1,254 @@
+//! `herald lock`: runs a program while a session holds a lock, or a place in a semaphore.
+//!
+//! `protocol` has the keys, `handler` the program.
+//!
+//! **Invariant**: the program starts after the lock is acquired, and has ended before the lock is released.
+//! It is stopped one TTL after the last renewal; servers keep a session for twice as long.
+
+mod handler;
+mod protocol;
+
+use std::convert::Infallible;
+use std::io::{self, Write as _};
+use std::pin::pin;
+use std::process::ExitStatus;
+use std::time::Duration;
+
+use anyhow::{Context, Error, Result, bail, ensure};
+
+use self::handler::{Handler, judge};
+use self::protocol::Lock;
+use super::connection::{Connection, ServerRead};
+use super::interruption::Interruption;
+use super::text::escape_lines;
+use super::{Exit, block_on, explain, flags, print};
+use crate::client::kv::KvClient;
+use crate::client::session::{Behavior, SessionClient, SessionLoss};
+use crate::types::duration::{self, Span};
+
+/// TTL of the session, and the limit of each request.
+const TTL: Duration = Duration::from_secs(15);
+const ACQUISITION_FAILED: &str = "Lock acquisition failed";
+
+/// Waits for the lock of a prefix, runs a program with `CONSUL_LOCK_HELD=true`, and releases the lock.
+/// If the lock is lost or this command is interrupted, the program's process group gets SIGTERM, and
+/// SIGKILL five seconds later. Reads are always consistent: -stale has no effect.
+#[derive(Debug, clap::Parser)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
+pub(super) struct Options {
+    #[command(flatten)]
+    connection: Connection,
+    #[command(flatten)]
+    read: ServerRead,
+    /// Exit with 2 if the program fails or is killed. Otherwise its failure is only told.
+    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    child_exit_code: bool,
+    /// How often a failed read of the held lock is repeated, a second apart, before it counts as lost.
+    #[arg(long, value_name = "count", default_value_t = 3)]
+    monitor_retry: i64,
+    /// Most holders at a time. Above 1 the lock is a semaphore; all contenders must give the same number.
+    #[arg(long = "n", value_name = "count", default_value_t = 1)]
+    limit: i64,
+    /// Name of the session. Default: one that tells program and prefix.
+    #[arg(long, value_name = "name")]
+    name: Option<String>,
+    /// Let the program read standard input. If that is a terminal, the program gets no process group.
+    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    pass_stdin: bool,
+    /// Run the program through a shell; -shell=false runs it itself.
+    #[arg(long, num_args = 0..=1, default_value_t = true)]
+    shell: bool,
+    /// Longest wait for the lock, such as 30s. Default: no limit.
+    #[arg(long, value_name = "duration", value_parser = duration::parse)]
+    timeout: Option<Span>,
+    /// Older name of -timeout.
+    #[arg(long = "try", value_name = "duration", value_parser = duration::parse)]
+    try_for: Option<Span>,
+    /// Tell each step.
+    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    verbose: bool,
+    /// The prefix, then the program with its arguments.
+    #[arg(trailing_var_arg = true, value_hint = clap::ValueHint::CommandWithArguments)]
+    prefix_and_program: Vec<String>,
+}
+
+/// One run of the command, with its validated options.
+struct Job<'a> {
+    options: &'a Options,
+    prefix: &'a str,
+    program: &'a [String],
+    limit: usize,
+    timeout: Option<Duration>,
+    retries: u64,
+}
+
+pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
+    let options: Options = flags::parse("lock", arguments)?;
+    let has_succeeded = block_on(options.job()?.run())??;
+    if options.child_exit_code && !has_succeeded {
+        return Err(Exit::Code(2));
+    }
+    Ok(())
+}
+
+impl Options {
+    fn job(&self) -> Result<Job<'_>> {
+        ensure!(self.limit > 0, "Lock holder limit must be positive");
+        let words = self.prefix_and_program.split_first();
+        let words = words.filter(|(_, program)| !program.is_empty());
+        let (prefix, program) = words.context("Key prefix and child command must be specified")?;
+        let timeout = match self.timeout.or(self.try_for) {
+            Some(Span::Backward(_)) => bail!("Timeout must be positive"),
+            Some(Span::Forward(timeout)) if !timeout.is_zero() => Some(timeout),
+            _ => None,
+        };
+        let retries = u64::try_from(self.monitor_retry).ok();
+        Ok(Job {
+            options: self,
+            prefix: prefix.strip_prefix('/').unwrap_or(prefix),
+            program,
+            limit: usize::try_from(self.limit)?,
+            timeout,
+            retries: retries.context("Number for 'monitor-retry' must be >= 0")?,
+        })
+    }
+}
+
+impl Job<'_> {
+    /// Goes from the creation of the session to its end, and tells whether the program succeeded.
+    async fn run(&self) -> Result<bool> {
+        let mut interruption = Interruption::listen()?;
+        let mut http = self.options.connection.client()?;
+        http.limit = TTL;
+        let mut parameters = self.options.read.datacenter();
+        let sessions = SessionClient::new(http.clone(), parameters.clone());
+        let session = sessions.create(&self.name(), TTL, self.behavior()).await;
+        let session = session.context("failed to create session");
+        let session = session.context(ACQUISITION_FAILED)?;
+        parameters.push("consistent=".to_owned());
+        let segments = self.prefix.split('/').filter(|it| !it.is_empty());
+        let lock = Lock {
+            kv: KvClient::new(http, parameters),
+            directory: segments.flat_map(|it| [it, "/"]).collect(),
+            limit: self.limit,
+            session: session.id.clone(),
+        };
+        let renewal = sessions.keep_alive(&session);
+        let outcome = Box::pin(self.hold(&lock, renewal, &mut interruption)).await;
+        // Also after a failure: an acquisition that was given up may have gone through.
+        let released = lock.release().await;
+        // A session that cannot be destroyed ends by its TTL.
+        drop(sessions.destroy(&session.id).await);
+        let has_succeeded = outcome?;
+        released.context("Lock release failed")?;
+        if lock.clean_up().await.context("Lock cleanup failed")? {
+            self.tell("Cleanup succeeded");
+        } else {
+            self.tell("Cleanup aborted, lock in use");
+        }
+        Ok(has_succeeded)
+    }
+
+    /// Acquires the lock and runs the program, while `renewal` keeps the session alive.
+    async fn hold(
+        &self,
+        lock: &Lock,
+        renewal: impl Future<Output = Result<Infallible, SessionLoss>>,
+        interruption: &mut Interruption,
+    ) -> Result<bool> {
+        let mut renewal = pin!(renewal);
+        self.tell(&match (self.limit, self.prefix) {
+            (1, _) => format!("Setting up lock at path: {}", lock.key()),
+            (limit, prefix) => format!("Setting up semaphore (limit {limit}) at prefix: {prefix}"),
+        });
+        self.tell("Attempting lock acquisition");
+        let acquired = tokio::select! {
+            biased;
+            () = interruption.wait() => Ok(false),
+            Err(loss) = &mut renewal => Err(loss.into()),
+            acquired = lock.acquire(self.timeout) => acquired,
+        };
+        ensure!(
+            acquired.context(ACQUISITION_FAILED)?,
+            "Shutdown triggered or timeout during lock acquisition"
+        );
+        self.tell("Starting handler");
+        let mut handler = match Handler::start(&self.words(), self.options.pass_stdin) {
+            Ok(handler) => handler,
+            Err(error) => return Ok(report("Error starting handler", Err(error))),
+        };
+        let loss = tokio::select! {
+            status = handler.wait() => {
+                self.tell("Child terminated, releasing lock");
+                return Ok(report_status(status));
+            }
+            () = interruption.wait() => None,
+            Err(loss) = renewal => Some(loss.into()),
+            Err(loss) = lock.monitor(self.retries) => Some(loss),
+        };
+        Ok(self.stop(handler, loss).await)
+    }
+
+    /// Ends the program after a loss of the lock, or else an interruption.
+    async fn stop(&self, mut handler: Handler, loss: Option<Error>) -> bool {
+        if let Some(loss) = loss {
+            report("Lock lost", Err(loss));
+            self.tell("Lock lost, killing child");
+        } else {
+            self.tell("Shutdown triggered, killing child");
+        }
+        self.tell(&format!("Terminating child pid {}", handler.id));
+        if handler.terminate().await {
+            self.tell("Child terminated");
+        } else {
+            handler.kill();
+            self.tell(&format!("Killing child pid {}", handler.id));
+        }
+        report_status(handler.wait().await)
+    }
+
+    fn name(&self) -> String {
+        let (program, prefix) = (self.program.join(" "), self.prefix);
+        let given = self.options.name.clone().filter(|name| !name.is_empty());
+        given.unwrap_or_else(|| format!("herald lock for '{program}' at '{prefix}'"))
+    }
+
+    /// Chooses the session's behaviour: the key of a semaphore's contender must go with it.
+    fn behavior(&self) -> Behavior {
+        match self.limit {
+            1 => Behavior::Release,
+            _ => Behavior::Delete,
+        }
+    }
+
+    fn words(&self) -> Vec<String> {
+        if !self.options.shell {
+            return self.program.to_vec();
+        }
+        let shell = std::env::var("SHELL").ok().filter(|it| !it.is_empty());
+        let shell = shell.unwrap_or_else(|| "/bin/sh".to_owned());
+        vec![shell, "-c".to_owned(), self.program.join(" ")]
+    }
+
+    fn tell(&self, step: &str) {
+        if self.options.verbose {
+            print(&format!("{step}\n"));
+        }
+    }
+}
+
+fn report_status(status: io::Result<ExitStatus>) -> bool {
+    let outcome = status.map_err(Error::from).and_then(judge);
+    report("Error running handler", outcome)
+}
+
+/// Prints the error of `outcome`, which does not end the command, and tells whether there was none.
+fn report(title: &str, outcome: Result<()>) -> bool {
+    let Err(error) = outcome else {
+        return true;
+    };
+    // Not `eprintln!`: that panics once the terminal is gone, before the lock is released.
+    let line = format!("{title}: {}\n", escape_lines(&explain(&error)));
+    drop(io::stderr().write_all(line.as_bytes()));
+    false
+}

@@ -1,0 +1,319 @@
+//! `herald lock`.
+
+use std::fs::File;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use herald::client::http::HttpClient;
+use herald::client::session::{Behavior, SessionClient, SessionLoss};
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::{Child, Command};
+use tokio::time::timeout;
+
+use super::{Finished, LIMIT, ask, command, finish, program, signal};
+use crate::support::agent::TestAgent;
+use crate::support::directory::Directory;
+use crate::support::eventually;
+use crate::support::front::Front;
+use crate::support::http::get;
+
+pub(crate) const TIMED_OUT: &str = "Shutdown triggered or timeout during lock acquisition\n";
+const TERMINATED: &str = "Error running handler: signal: terminated\n";
+/// A script that runs until its input ends.
+pub(crate) const HOLD: &str = "echo held; cat";
+/// A script with a second process in its group. The output stays open until both have ended.
+const LINGER: &str = "sleep 60 & echo held; wait";
+
+/// Makes the command `lock` of `program`, for the prefix `p`.
+pub(crate) fn lock(program: &Path, agent: SocketAddr, flags: &str, script: &str) -> Command {
+    let mut command = command(program, &["lock", &format!("-http-addr={agent}")]);
+    command.args(flags.split_whitespace()).args(["p", script]);
+    command.env("SHELL", "/bin/sh");
+    command
+}
+
+/// A command `lock` that runs in the background.
+pub(crate) struct Contender(Child);
+
+impl Contender {
+    pub(crate) fn start(program: &Path, agent: SocketAddr, flags: &str, script: &str) -> Self {
+        let mut command = lock(program, agent, &format!("-pass-stdin {flags}"), script);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped());
+        Self(command.stderr(Stdio::piped()).spawn().unwrap())
+    }
+
+    /// Waits until it prints `line`.
+    pub(crate) async fn says(mut self, line: &str) -> Self {
+        // One octet at a time, so that later lines stay in the pipe.
+        let mut lines = BufReader::with_capacity(1, self.0.stdout.as_mut().unwrap()).lines();
+        let said = async { while lines.next_line().await.unwrap().expect(line) != line {} };
+        timeout(LIMIT, said).await.expect(line);
+        self
+    }
+
+    /// Closes its input, and waits for its end and for that of every process that has its output.
+    pub(crate) async fn finish(self) -> Finished {
+        let output = timeout(LIMIT, self.0.wait_with_output()).await;
+        output.expect("all of it ends in time").unwrap().into()
+    }
+
+    async fn signal(&self, name: &str) {
+        signal(self.0.id().unwrap(), name).await;
+    }
+}
+
+async fn run(agent: &TestAgent, flags: &str, script: &str) -> Finished {
+    finish(lock(program(), agent.http_address(), flags, script)).await
+}
+
+async fn holder(agent: SocketAddr, flags: &str, script: &str) -> Contender {
+    let contender = Contender::start(program(), agent, flags, script);
+    contender.says("held").await
+}
+
+async fn sessions(agent: &TestAgent) -> Vec<Value> {
+    agent.http.get("/v1/session/list").await.unwrap()
+}
+
+async fn destroy(agent: &TestAgent, name: &str) {
+    let sessions = sessions(agent).await;
+    let session = sessions.iter().find(|it| it["Name"] == name).unwrap();
+    let path = format!("/v1/session/destroy/{}", session["ID"].as_str().unwrap());
+    agent.put(&path, Value::Null).await;
+}
+
+/// Asserts that no key and no session is left, and stops the agent.
+async fn stop_clean(agent: TestAgent) {
+    ask(&agent, "kv get -recurse").await.is(0, "", "");
+    assert_eq!(json!(sessions(&agent).await), json!([]));
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn a_program_runs_under_the_lock_and_nothing_is_left() {
+    let agent = TestAgent::settled().await;
+    for (flags, first) in [
+        ("-verbose", "lock at path: p/.lock"),
+        ("-verbose -n=2", "semaphore (limit 2) at prefix: p"),
+    ] {
+        let text = format!(
+            "Setting up {first}\nAttempting lock acquisition\nStarting handler\ntrue\n\
+             Child terminated, releasing lock\nCleanup succeeded\n"
+        );
+        let finished = run(&agent, flags, "echo $CONSUL_LOCK_HELD").await;
+        finished.is(0, &text, "");
+    }
+    // However short the timeout, a free lock is taken.
+    for flags in ["-timeout=1ns", "-timeout=1ns -n=2"] {
+        run(&agent, flags, "echo x").await.is(0, "x\n", "");
+    }
+    for (flags, out) in [("", ""), ("-pass-stdin", "input")] {
+        let directory = Directory::new();
+        let mut command = lock(program(), agent.http_address(), flags, "cat");
+        command.stdin(File::open(directory.write("input", "input")).unwrap());
+        finish(command).await.is(0, out, "");
+    }
+    stop_clean(agent).await;
+}
+
+#[tokio::test]
+async fn a_failed_program_decides_the_exit_code_only_on_request() {
+    let agent = TestAgent::settled().await;
+    let text = "Error running handler: exit status 7\n";
+    run(&agent, "", "exit 7").await.is(0, "", text);
+    let finished = run(&agent, "-child-exit-code", "exit 7").await;
+    finished.is(2, "", text);
+    let text = "Error starting handler: exec: \"exit 7\": No such file or directory (os error 2)\n";
+    let finished = run(&agent, "-child-exit-code -shell=false", "exit 7").await;
+    finished.is(2, "", text);
+    stop_clean(agent).await;
+}
+
+#[tokio::test]
+async fn mistakes_run_no_program() {
+    let agent = TestAgent::settled().await;
+    let text = "Key prefix and child command must be specified\n";
+    ask(&agent, "lock p").await.is(1, "", text);
+    for (flags, text) in [
+        ("-n=0", "Lock holder limit must be positive\n"),
+        ("-timeout=-1s", "Timeout must be positive\n"),
+        (
+            "-monitor-retry=-1",
+            "Number for 'monitor-retry' must be >= 0\n",
+        ),
+    ] {
+        run(&agent, flags, "echo ran").await.is(1, "", text);
+    }
+    for (held, flags, reason) in [
+        ("", "-n=2", "Existing key does not match semaphore use"),
+        ("-n=2", "", "Existing key does not match lock use"),
+        (
+            "-n=2",
+            "-n=3",
+            "semaphore limit conflict (lock: 2, local: 3)",
+        ),
+    ] {
+        let holder = holder(agent.http_address(), held, HOLD).await;
+        let text = format!("Lock acquisition failed: {reason}\n");
+        run(&agent, flags, "echo ran").await.is(1, "", &text);
+        holder.finish().await.is(0, "", "");
+    }
+    stop_clean(agent).await;
+}
+
+#[tokio::test]
+async fn contenders_wait_until_a_timeout_a_signal_or_their_turn() {
+    let agent = TestAgent::settled().await;
+    let address = agent.http_address();
+    let first = holder(address, "", HOLD).await;
+    let entry = get(address, "/v1/kv/p/.lock").await.json()[0].clone();
+    assert_eq!(entry["Flags"], 3_304_740_253_564_472_344_u64);
+    assert_eq!(entry["Session"], sessions(&agent).await[0]["ID"]);
+    let finished = run(&agent, "-try=50ms", "echo ran").await;
+    finished.is(1, "", TIMED_OUT);
+    let waiting = async || {
+        let contender = Contender::start(program(), address, "-verbose", HOLD);
+        contender.says("Attempting lock acquisition").await
+    };
+    let (interrupted, second) = (waiting().await, waiting().await);
+    interrupted.signal("INT").await;
+    interrupted.finish().await.is(1, "", TIMED_OUT);
+    first.finish().await.is(0, "", "");
+    assert_eq!(second.says("held").await.finish().await.code, 0);
+    stop_clean(agent).await;
+}
+
+#[tokio::test]
+async fn contenders_never_run_together() {
+    let (agent, directory) = (TestAgent::settled().await, Directory::new());
+    let script = format!(
+        "cd {}; mkdir in && sleep 0.05 && rmdir in",
+        directory.0.display()
+    );
+    let start = |()| Contender::start(program(), agent.http_address(), "", &script);
+    for contender in [(); 8].map(start) {
+        contender.finish().await.is(0, "", "");
+    }
+    stop_clean(agent).await;
+}
+
+#[tokio::test]
+async fn a_semaphore_admits_its_limit_and_replaces_a_dead_holder() {
+    let agent = TestAgent::settled().await;
+    let address = agent.http_address();
+    let first = holder(address, "-n=2 -name=first", LINGER).await;
+    let second = holder(address, "-n=2", HOLD).await;
+    let finished = run(&agent, "-n=2 -timeout=50ms", "echo ran").await;
+    finished.is(1, "", TIMED_OUT);
+    let third = Contender::start(program(), address, "-n=2", HOLD);
+    destroy(&agent, "first").await;
+    let third = third.says("held").await;
+    let text = format!("Lock lost: the session no longer holds it\n{TERMINATED}");
+    first.finish().await.is(0, "", &text);
+    second.finish().await.is(0, "", "");
+    third.finish().await.is(0, "", "");
+    stop_clean(agent).await;
+}
+
+#[tokio::test]
+async fn a_lost_lock_ends_the_whole_group_and_its_lock_delay_keeps_others_out() {
+    let agent = TestAgent::settled().await;
+    let holder = holder(agent.http_address(), "-name=x -child-exit-code", LINGER).await;
+    destroy(&agent, "x").await;
+    let text = format!("Lock lost: the session no longer holds it\n{TERMINATED}");
+    holder.finish().await.is(2, "", &text);
+    let finished = run(&agent, "-timeout=50ms", "echo ran").await;
+    finished.is(1, "", TIMED_OUT);
+    stop_clean(agent).await;
+}
+
+#[tokio::test]
+async fn a_signal_ends_the_program_and_releases_the_lock() {
+    let agent = TestAgent::settled().await;
+    for name in ["INT", "TERM"] {
+        let holder = holder(agent.http_address(), "-timeout=5s", LINGER).await;
+        holder.signal(name).await;
+        holder.finish().await.is(0, "", TERMINATED);
+    }
+    stop_clean(agent).await;
+}
+
+#[tokio::test]
+async fn a_process_that_ignores_sigterm_is_killed_before_the_lock_is_released() {
+    let agent = TestAgent::settled().await;
+    let script = "(trap '' TERM; echo held; sleep 60) & wait";
+    let holder = holder(agent.http_address(), "", script).await;
+    holder.signal("TERM").await;
+    let finished = run(&agent, "-timeout=200ms", "echo ran").await;
+    finished.is(1, "", TIMED_OUT);
+    holder.finish().await.is(0, "", TERMINATED);
+    stop_clean(agent).await;
+}
+
+#[tokio::test]
+async fn the_program_does_not_outlive_a_killed_command() {
+    let agent = TestAgent::settled().await;
+    let holder = holder(agent.http_address(), "", LINGER).await;
+    // Its second child is the shell that waits for its death.
+    let id = holder.0.id().unwrap();
+    let children = format!("/proc/{id}/task/{id}/children");
+    let count = || {
+        std::fs::read_to_string(&children)
+            .unwrap()
+            .split_whitespace()
+            .count()
+    };
+    eventually(async || count() == 2).await;
+    holder.signal("KILL").await;
+    let output = timeout(LIMIT, holder.0.wait_with_output()).await;
+    output.expect("the whole group ends").unwrap();
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn an_unreachable_agent_costs_the_lock_once_the_retries_are_used_up() {
+    let agent = TestAgent::settled().await;
+    let front = Front::plain("127.0.0.1:0".parse().unwrap(), agent.http_address()).await;
+    let holder = holder(front.address, "-monitor-retry=1", LINGER).await;
+    drop(front);
+    let finished = holder.finish().await;
+    let lines: Vec<&str> = finished.err.split_inclusive('\n').collect();
+    assert_eq!((finished.code, lines.len()), (1, 3), "{finished:?}");
+    // The long poll was cut; only its retry finds the port closed.
+    assert!(lines[0].starts_with("Lock lost: ") && lines[0].ends_with("connection refused\n"));
+    assert_eq!(lines[1], TERMINATED);
+    assert!(lines[2].starts_with("Lock release failed: "));
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn renewals_keep_a_session_until_it_ends_or_its_agent_is_unreachable_for_a_ttl() {
+    let agent = TestAgent::with(r#"{"session_ttl_min": "1s"}"#).await;
+    let front = Front::plain("127.0.0.1:0".parse().unwrap(), agent.http_address()).await;
+    let through_front = HttpClient::new(front.address.to_string().parse().unwrap(), None, LIMIT);
+    let direct = SessionClient::new(agent.http.clone(), Vec::new());
+    let cut_off = SessionClient::new(through_front, Vec::new());
+    let ttl = Duration::from_secs(2);
+    let create = async |client: &SessionClient| client.create("", ttl, Behavior::Release).await;
+    eventually(async || create(&direct).await.is_ok()).await;
+    let (kept, orphan) = (
+        create(&direct).await.unwrap(),
+        create(&cut_off).await.unwrap(),
+    );
+    drop(front);
+    let outlive = async {
+        let Err(loss) = cut_off.keep_alive(&orphan).await;
+        assert!(matches!(loss, SessionLoss::Expired(_, Some(_))), "{loss}");
+        // The holder gives up while the servers still count its session.
+        assert_eq!(sessions(&agent).await.len(), 3);
+        eventually(async || sessions(&agent).await.len() == 1).await;
+        assert_eq!(sessions(&agent).await[0]["ID"], kept.id);
+        direct.destroy(&kept.id).await.unwrap();
+    };
+    let (Err(loss), ()) = tokio::join!(direct.keep_alive(&kept), outlive);
+    assert!(matches!(loss, SessionLoss::Ended), "{loss}");
+    agent.stop().await;
+}
