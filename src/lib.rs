@@ -24,6 +24,7 @@ pub mod local;
 pub mod log;
 pub mod metrics;
 pub mod msgpack;
+mod program;
 pub mod raft;
 pub mod rpc;
 pub mod store;

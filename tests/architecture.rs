@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// What each module may name besides itself and [`OPEN`]; each only modules above its own line.
-const ALLOWED: [(&str, &[&str]); 29] = [
+const ALLOWED: [(&str, &[&str]); 30] = [
     ("types", &[]),
     ("document", &[]),
     ("clock", &[]),
@@ -19,6 +19,7 @@ const ALLOWED: [(&str, &[&str]); 29] = [
     ("msgpack", &[]),
     ("tls", &[]),
     ("client", &[]),
+    ("program", &[]),
     ("store", &[]),
     ("filter", &["store"]),
     ("health", &[]),
@@ -38,6 +39,7 @@ const ALLOWED: [(&str, &[&str]); 29] = [
         "config",
         &[
             "store", "gossip", "health", "raft", "rpc", "api", "local", "leader", "dns", "http",
+           
         ],
     ),
     (
@@ -53,7 +55,7 @@ const ALLOWED: [(&str, &[&str]); 29] = [
 ];
 
 /// Vocabulary and helpers that every module may use.
-const OPEN: [&str; 12] = [
+const OPEN: [&str; 13] = [
     "types",
     "document",
     "clock",
@@ -66,6 +68,7 @@ const OPEN: [&str; 12] = [
     "msgpack",
     "tls",
     "client",
+    "program",
 ];
 
 /// Where each framework may be named: modules, or paths below one.
@@ -88,6 +91,7 @@ const HOMES: [(&str, &[&str]); 24] = [
         "nix",
         &[
             "activation",
+            "program",
             "health",
             "dns",
             "config",

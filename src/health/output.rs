@@ -1,5 +1,7 @@
 //! Keeps the output of checks within bounds.
 
+use crate::types::excerpt::head;
+
 /// The first `octets_max` octets of `text`, with a note of how much was left out. A character that
 /// straddles the limit is left out whole.
 pub(super) fn cap(text: &str, octets_max: usize) -> Box<str> {
@@ -9,12 +11,6 @@ pub(super) fn cap(text: &str, octets_max: usize) -> Box<str> {
     let captured = head(text, octets_max);
     let (kept, total) = (captured.len(), text.len());
     format!("{captured} ... (captured {kept} of {total} bytes)").into()
-}
-
-/// The whole characters among the first `octets_max` octets of `text`.
-pub(super) fn head(text: &str, octets_max: usize) -> &str {
-    let mut ends = (0..=octets_max.min(text.len())).rev();
-    ends.find_map(|end| text.get(..end)).unwrap_or_default()
 }
 
 #[cfg(test)]

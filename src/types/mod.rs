@@ -13,6 +13,7 @@ mod check;
 mod context;
 mod coordinate;
 pub(crate) mod duration;
+pub(crate) mod excerpt;
 mod index;
 mod member;
 mod meta;

@@ -24,6 +24,7 @@ use super::text::escape_lines;
 use super::{Exit, block_on, explain, flags, print};
 use crate::client::kv::KvClient;
 use crate::client::session::{Behavior, SessionClient, SessionLoss};
+use crate::program::shell;
 use crate::types::duration::{self, Span};
 
 /// TTL of the session, and the limit of each request.
@@ -225,9 +226,7 @@ impl Job<'_> {
         if !self.options.shell {
             return self.program.to_vec();
         }
-        let shell = std::env::var("SHELL").ok().filter(|it| !it.is_empty());
-        let shell = shell.unwrap_or_else(|| "/bin/sh".to_owned());
-        vec![shell, "-c".to_owned(), self.program.join(" ")]
+        shell(&self.program.join(" "))
     }
 
     fn tell(&self, step: &str) {

@@ -12,10 +12,10 @@ use serde_json::{Value, json};
 use tokio::net::UnixStream;
 
 use super::program::{judge_code, late};
-use super::tail::Tail;
 use super::{Outcome, Run, report};
 use crate::client::exchange::{self, Body, reason};
 use crate::client::http::encode;
+use crate::program::Tail;
 
 /// Octets of an answer that is JSON.
 const JSON_OCTETS_MAX: usize = 256 * 1024;

@@ -14,7 +14,6 @@ mod guard;
 mod http;
 mod http2;
 mod program;
-mod tail;
 mod tcp;
 mod tls;
 mod udp;
@@ -27,6 +26,7 @@ use tokio::time::Instant;
 use crate::client::address::Target;
 use crate::client::exchange::Stream;
 use crate::clock;
+use crate::types::excerpt::text;
 use crate::types::{Network, Status};
 
 use super::{Mechanism, Report, Schedule};
@@ -219,11 +219,4 @@ fn report(status: Status, output: impl Into<Box<str>>) -> Report {
         status,
         output: output.into(),
     }
-}
-
-/// Octets as text of at most `octets_max` octets; what is no UTF-8 is replaced.
-fn text(octets: &[u8], octets_max: usize) -> String {
-    let text = String::from_utf8_lossy(octets);
-    // A replacement is longer than what it replaces.
-    super::output::head(&text, octets_max).to_owned()
 }

@@ -1,17 +1,17 @@
 //! Keeps the end of a long output within bounds.
 
-use super::text;
+use crate::types::excerpt::text;
 
 /// The last octets that were written, and how many there were in all.
 #[derive(Debug)]
-pub(super) struct Tail {
+pub(crate) struct Tail {
     kept: Vec<u8>,
     octets_max: usize,
     total: u64,
 }
 
 impl Tail {
-    pub(super) fn new(octets_max: usize) -> Self {
+    pub(crate) fn new(octets_max: usize) -> Self {
         Self {
             kept: Vec::new(),
             octets_max,
@@ -20,7 +20,7 @@ impl Tail {
     }
 
     /// Takes more in. Holds at most twice what is kept in the end, and what came last.
-    pub(super) fn push(&mut self, octets: &[u8]) {
+    pub(crate) fn push(&mut self, octets: &[u8]) {
         self.total = self
             .total
             .saturating_add(octets.len().try_into().unwrap_or(u64::MAX));
@@ -31,7 +31,7 @@ impl Tail {
     }
 
     /// The output, or its last octets under a line that says so.
-    pub(super) fn into_text(mut self) -> String {
+    pub(crate) fn into_text(mut self) -> String {
         self.trim();
         let whole = u64::try_from(self.octets_max).unwrap_or(u64::MAX) >= self.total;
         // A character that was cut is left out.
