@@ -31,3 +31,4 @@ pub mod store;
 pub mod task;
 pub mod tls;
 pub mod types;
+pub mod watch;

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// What each module may name besides itself and [`OPEN`]; each only modules above its own line.
-const ALLOWED: [(&str, &[&str]); 30] = [
+const ALLOWED: [(&str, &[&str]); 31] = [
     ("types", &[]),
     ("document", &[]),
     ("clock", &[]),
@@ -29,6 +29,7 @@ const ALLOWED: [(&str, &[&str]); 30] = [
     ("api", &["store", "filter", "gossip", "raft", "rpc"]),
     ("local", &["store", "health", "api"]),
     ("events", &["filter", "gossip", "local"]),
+    ("watch", &["health"]),
     ("leader", &["store", "gossip", "raft"]),
     ("dns", &["store", "api"]),
     (
@@ -39,17 +40,17 @@ const ALLOWED: [(&str, &[&str]); 30] = [
         "config",
         &[
             "store", "gossip", "health", "raft", "rpc", "api", "local", "leader", "dns", "http",
-           
+            "watch",
         ],
     ),
     (
         "agent",
         &[
             "store", "gossip", "health", "raft", "rpc", "api", "local", "events", "leader", "dns",
-            "http", "config",
+            "http", "config", "watch",
         ],
     ),
-    ("cli", &["agent", "config"]),
+    ("cli", &["agent", "config", "watch"]),
     ("main", &["cli"]),
     ("lib", &[]),
 ];

@@ -44,7 +44,7 @@ use crate::local::{Local, NodeCount};
 use crate::metrics::Metrics;
 use crate::task::Tasks;
 use crate::types::MemberStatus;
-use crate::{activation, dns, events, http, local, raft, rpc};
+use crate::{activation, dns, events, http, local, raft, rpc, watch};
 
 pub use crate::raft::{RecoverError, StoppedServer};
 pub use banner::{GREETING, banner};
@@ -336,7 +336,8 @@ async fn start_parts(
         events,
     };
     let http = http::start(config.http.clone(), dependencies, &metrics, &layers.front).await?;
-    reloader.started(http.clone());
+    let watches = watch::start(&config.watches, http.client(), &metrics, &layers.front);
+    reloader.started(http.clone(), watches);
     if let Some(listener) = listener {
         if let Some(raft) = &raft {
             servers::doubt_absent(config, &membership.lan, (reader, raft), &listener, middle);

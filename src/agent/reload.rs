@@ -1,5 +1,5 @@
 //! Takes on another configuration while the agent runs: services, checks, metadata of the node,
-//! answers of DNS, limits, log level.
+//! answers of DNS, watches, limits, log level.
 //!
 //! **Invariant**: a configuration is taken on whole or not at all. What fails, fails before the
 //! first change; what only a restart can change is named in the log and stays as it is.
@@ -19,6 +19,7 @@ use crate::control::{ReloadError, ReloadFuture};
 use crate::local::{FilesError, Local};
 use crate::task::Tasks;
 use crate::types::{Datacenter, Network};
+use crate::watch::Watches;
 use crate::{dns, http};
 
 /// Reloads that may be under way or wait for the one that is.
@@ -52,8 +53,8 @@ pub(super) struct Parts {
 #[derive(Debug)]
 pub(super) struct Reloader {
     parts: Parts,
-    /// Set once HTTP has started, which is last.
-    http: OnceLock<http::Handle>,
+    /// Set once HTTP and the watches have started, which are last.
+    front: OnceLock<(http::Handle, Watches)>,
     /// What was written when the agent started.
     started: KeyValues,
     running: Mutex<Config>,
@@ -81,7 +82,7 @@ impl Reloader {
     pub(super) fn new(config: &Config, parts: Parts) -> Self {
         Self {
             parts,
-            http: OnceLock::new(),
+            front: OnceLock::new(),
             started: config.written.clone(),
             shown: ArcSwap::from_pointee(config.shown()),
             running: Mutex::new(config.clone()),
@@ -90,8 +91,8 @@ impl Reloader {
     }
 
     /// HTTP runs: from here on reloads are taken.
-    pub(super) fn started(&self, http: http::Handle) {
-        drop(self.http.set(http));
+    pub(super) fn started(&self, http: http::Handle, watches: Watches) {
+        drop(self.front.set((http, watches)));
     }
 
     /// The configuration in force, for people to read.
@@ -131,7 +132,7 @@ impl Reloader {
 
     async fn reload(&self) -> Result<(), ReloadFailure> {
         let mut running = self.running.lock().await;
-        let http = self.http.get().ok_or(ReloadFailure::Starting)?;
+        let (http, watches) = self.front.get().ok_or(ReloadFailure::Starting)?;
         let flags = running.flags.clone();
         let read = tokio::task::spawn_blocking(move || Config::load(&flags));
         let new = read.await.map_err(|_| ReloadFailure::GivenUp)??;
@@ -156,6 +157,7 @@ impl Reloader {
         if let Some(dial) = &self.parts.dial {
             dial.set(next.log.level);
         }
+        watches.load(&next.watches);
         self.shown.store(Arc::new(next.shown()));
         let meta = next.local.node.meta.clone();
         *running = next;

@@ -57,10 +57,10 @@ pub(super) struct Connection {
 pub(super) struct ServerRead {
     /// Datacenter to ask; default is the agent's own.
     #[arg(long, value_name = "name")]
-    datacenter: Option<String>,
+    pub(super) datacenter: Option<String>,
     /// Let any server answer, not only the leader.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
-    stale: bool,
+    pub(super) stale: bool,
 }
 
 impl Connection {

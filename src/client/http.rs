@@ -1,4 +1,4 @@
-//! HTTP client of the own API, over TCP, TLS or a Unix socket: one request, one connection,
+//! HTTP client of the own API, over TCP, TLS, a Unix socket or memory: one request, one connection,
 //! everything bounded but the length of a stream that is read as it comes.
 
 use std::io;
@@ -13,8 +13,11 @@ use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderMap, HeaderValue, U
 use hyper::{Request, Response, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use tokio::io::DuplexStream;
 use tokio::net::{TcpStream, UnixStream};
+use tokio::sync::mpsc;
 
+use super::address::Target;
 pub use super::address::{HttpAddress, HttpAddressError};
 use super::exchange::{self, Body, Call, Stream, reason};
 use crate::tls::TlsClient;
@@ -23,6 +26,8 @@ use crate::tls::TlsClient;
 const BODY_OCTETS_MAX: usize = 256 * 1024 * 1024;
 /// How much of a refusal to an endless read is kept, in octets.
 const REASON_OCTETS_MAX: usize = 64 * 1024;
+/// Octets on their way through a connection in memory, in each direction.
+const PIPE_OCTETS_MAX: usize = 64 * 1024;
 
 /// An answer.
 #[derive(Clone, Debug)]
@@ -81,6 +86,8 @@ pub struct HttpClient {
     pub(crate) tls: Option<TlsClient>,
     /// Longest time for one request.
     pub(crate) limit: Duration,
+    /// Takes the connections where the agent is in this process.
+    pipes: Option<mpsc::Sender<DuplexStream>>,
 }
 
 impl HttpClient {
@@ -92,6 +99,15 @@ impl HttpClient {
             credentials: None,
             tls: None,
             limit,
+            pipes: None,
+        }
+    }
+
+    /// Makes a client of the agent in this process, which serves the connections that `pipes` gets.
+    pub(crate) fn in_process(pipes: mpsc::Sender<DuplexStream>, limit: Duration) -> Self {
+        Self {
+            pipes: Some(pipes),
+            ..Self::new(HttpAddress::Plain(Target::new("localhost", 0)), None, limit)
         }
     }
 
@@ -209,6 +225,12 @@ impl HttpClient {
 
     async fn connect(&self, call: &Call) -> Result<Box<dyn Stream>, RequestError> {
         let unreachable = |error| RequestError::Connect(call.clone(), self.address.clone(), error);
+        if let Some(pipes) = &self.pipes {
+            let (near, far) = tokio::io::duplex(PIPE_OCTETS_MAX);
+            let stopped = |_| unreachable(io::Error::other("the agent is stopping"));
+            pipes.send(far).await.map_err(stopped)?;
+            return Ok(Box::new(near));
+        }
         let target = match &self.address {
             HttpAddress::Plain(target) | HttpAddress::Secure(target) => target,
             HttpAddress::Socket(path) => {

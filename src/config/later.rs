@@ -145,7 +145,7 @@ const TELEMETRY: [&str; 22] = [
 
 const TLS: [&str; 2] = ["tls_cipher_suites", "tls_min_version"];
 
-const TOP: [&str; 64] = [
+const TOP: [&str; 63] = [
     "acl",
     "acl_agent_master_token",
     "acl_agent_token",
@@ -209,7 +209,6 @@ const TOP: [&str; 64] = [
     "ui_dir",
     "unix_sockets",
     "verify_incoming_https",
-    "watches",
 ];
 
 /// Takes all these keys out of a configuration.

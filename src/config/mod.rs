@@ -36,7 +36,7 @@ use crate::log::FileConfig;
 use crate::rpc::Config as RpcConfig;
 use crate::tls::TlsConfig;
 use crate::types::Network;
-use crate::{api, dns, http, leader, local, metrics};
+use crate::{api, dns, http, leader, local, metrics, watch};
 
 pub use crate::document::Problem;
 pub(crate) use crate::document::nearest;
@@ -100,6 +100,8 @@ keys! {
         /// Services and checks that the agent registers. Each key takes one definition or a list of
         /// them. Default: none.
         definitions: local::FileDefinitions => local::FileDefinitions::key().reloads(),
+        /// Watches that the agent runs: one definition or a list of them. Default: none.
+        watches: Vec<watch::Definition> => key_with("watches", watch::Definition::read_all).reloads(),
         /// This node's own entry in the catalog.
         leader: leader::Config = leader::Config {
             node: identity.entry(),

@@ -10,7 +10,7 @@ use crate::document::{Entry, Node, Place, Problem, Value, json};
 const FREE_KEYS: [&str; 3] = ["node_meta", "service_ttl", "response_headers"];
 
 /// Top-level keys of which every file may have one or several: none hides another.
-const LISTED: [&str; 4] = ["check", "checks", "service", "services"];
+const LISTED: [&str; 5] = ["check", "checks", "service", "services", "watches"];
 
 impl Entry {
     /// A member. A list of one object stands for the object, as converters from HCL write it,

@@ -380,7 +380,7 @@ impl Settings {
 }
 
 impl Http {
-    fn new(settings: Settings) -> Self {
+    pub(crate) fn new(settings: Settings) -> Self {
         let standard = METHODS
             .iter()
             .find(|method| method.eq_ignore_ascii_case(&settings.method));

@@ -15,6 +15,7 @@ use std::time::Duration;
 use crate::activation::Sockets;
 use crate::api::turns::Turns;
 use crate::api::{Api, Resource};
+use crate::client::http::HttpClient;
 use crate::clients::Clients;
 use crate::control::Control;
 use crate::dns::Explainer;
@@ -52,6 +53,7 @@ mod explain;
 mod extract;
 mod health;
 mod host;
+mod in_process;
 mod json;
 mod keyring;
 mod kv;
@@ -176,12 +178,18 @@ pub enum StartError {
 pub struct Handle {
     addresses: Vec<SocketAddr>,
     client_connections_max: Arc<AtomicUsize>,
+    client: HttpClient,
 }
 
 impl Handle {
     /// Addresses listened on, in the order of [`Config::listen`], with the ports they got.
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.addresses
+    }
+
+    /// Gives the client for parts of this agent. It needs no port, and no limit of connections counts it.
+    pub fn client(&self) -> &HttpClient {
+        &self.client
     }
 
     /// Bounds the connections of one client address from now on; those that are open stay.
@@ -227,10 +235,12 @@ pub async fn start(
     let router = ui::routes(Routes::default(), config.ui).finish(GROUPS, app);
     let client_connections_max = Arc::new(AtomicUsize::new(config.client_connections_max));
     let clients = Clients::new(config.connections_max, Arc::clone(&client_connections_max));
+    let client = in_process::serve(router.clone(), tasks);
     server::serve(config, clients, listeners, router, counts, tasks);
     Ok(Handle {
         addresses,
         client_connections_max,
+        client,
     })
 }
 

@@ -1,6 +1,5 @@
 //! `herald watch`.
 
-use std::path::Path;
 use std::process::Stdio;
 
 use serde_json::json;
@@ -24,11 +23,6 @@ fn start(address: &str, arguments: &[&str]) -> Child {
 async fn code(mut child: Child) -> Option<i32> {
     let status = tokio::time::timeout(LIMIT, child.wait()).await;
     status.expect("it ends in time").unwrap().code()
-}
-
-fn lines(path: &Path) -> Vec<String> {
-    let text = std::fs::read_to_string(path).unwrap_or_default();
-    text.lines().map(str::to_owned).collect()
 }
 
 #[tokio::test]
@@ -81,17 +75,53 @@ async fn a_program_is_run_now_and_at_each_change() {
     eventually(async || ask(&agent, "catalog services").await.out == "consul\n").await;
     let address = agent.http_address().to_string();
     let child = start(&address, &["-type=services", &program]);
-    let last = || lines(&seen).pop().unwrap_or_default();
+    let last = || directory.lines("seen").pop().unwrap_or_default();
     eventually(async || last() == "{\"consul\":[]}").await;
     agent.register(json!({"Name": "web", "Tags": ["v1"]})).await;
     eventually(async || last() == "{\"consul\":[],\"web\":[\"v1\"]}").await;
-    eventually(async || lines(&indexes).len() == lines(&seen).len()).await;
-    let indexes = lines(&indexes);
+    eventually(async || directory.lines("indexes").len() == directory.lines("seen").len()).await;
+    let indexes = directory.lines("indexes");
     let indexes: Vec<u64> = indexes.iter().map(|line| line.parse().unwrap()).collect();
     assert!(
         indexes.len() >= 2 && indexes.is_sorted_by(|one, next| one < next),
         "{indexes:?}"
     );
+    signal(child.id().unwrap(), "INT").await;
+    assert_eq!(code(child).await, Some(0));
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn keys_are_shown_and_followed() {
+    let (agent, directory) = (TestAgent::start().await, Directory::new());
+    ask(&agent, "watch -type=key -key=a/b")
+        .await
+        .is(0, "null\n", "");
+    let program = format!("cat >>{}/seen", directory.0.display());
+    let address = agent.http_address().to_string();
+    let child = start(&address, &["-type=keyprefix", "-prefix=a/", &program]);
+    eventually(async || directory.lines("seen") == ["null"]).await;
+    agent
+        .put("/v1/kv/a/b?flags=18446744073709551615", json!(1))
+        .await;
+    eventually(async || directory.lines("seen").len() == 2).await;
+    let listed: serde_json::Value = directory.lines("seen")[1].parse().unwrap();
+    let index = &listed[0]["ModifyIndex"];
+    let shown = format!(
+        r#"{{
+    "Key": "a/b",
+    "CreateIndex": {index},
+    "ModifyIndex": {index},
+    "LockIndex": 0,
+    "Flags": 18446744073709551615,
+    "Value": "MQ==",
+    "Session": ""
+}}
+"#
+    );
+    ask(&agent, "watch -type=key -key=a/b")
+        .await
+        .is(0, &shown, "");
     signal(child.id().unwrap(), "INT").await;
     assert_eq!(code(child).await, Some(0));
     agent.stop().await;
@@ -125,9 +155,9 @@ async fn a_program_gets_each_event_once() {
         let expected = format!("GET /v1/event/list?name=deploy{query} HTTP/1.1");
         assert_eq!(request.lines().next(), Some(expected.as_str()));
     }
-    eventually(async || lines(&seen).len() == 3).await;
+    eventually(async || directory.lines("seen").len() == 3).await;
     assert_eq!(
-        lines(&seen),
+        directory.lines("seen"),
         [
             r#"[{"ID":"a"}]"#,
             r#"[{"ID":"b"},{"ID":"c"}]"#,
@@ -164,9 +194,9 @@ async fn an_index_that_goes_back_begins_again() {
         let expected = format!("GET /v1/catalog/services{query} HTTP/1.1");
         assert_eq!(request.lines().next(), Some(expected.as_str()));
     }
-    eventually(async || lines(&seen).len() == 3).await;
+    eventually(async || directory.lines("seen").len() == 3).await;
     assert_eq!(
-        lines(&seen),
+        directory.lines("seen"),
         ["10 {\"a\":[]}", "5 {\"b\":[]}", "6 {\"c\":[]}"]
     );
     signal(child.id().unwrap(), "TERM").await;
@@ -227,9 +257,5 @@ async fn an_agent_that_cannot_be_asked_at_first_is_an_error() {
     let arguments = ["watch", "-http-addr=127.0.0.1:9", "-type=nodes", "true"];
     herald(&arguments).await.is(1, "", text);
     let finished = herald(&["watch", "-type=key"]).await;
-    finished.is(
-        1,
-        "",
-        "-type=key is not there yet: herald has no key/value store\n",
-    );
+    finished.is(1, "", "-type=key needs -key\n");
 }

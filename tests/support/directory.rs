@@ -21,6 +21,15 @@ impl Directory {
         std::fs::write(&path, content).expect("the directory can be written");
         path
     }
+
+    /// Reads the whole lines of a file that a program may still write, or not have made yet.
+    pub(crate) fn lines(&self, name: &str) -> Vec<String> {
+        let text = std::fs::read_to_string(self.0.join(name)).unwrap_or_default();
+        let whole = text
+            .split_inclusive('\n')
+            .filter_map(|it| it.strip_suffix('\n'));
+        whole.map(str::to_owned).collect()
+    }
 }
 
 impl Drop for Directory {

@@ -1,6 +1,6 @@
-//! Says what the fields of service and check definitions mean.
+//! Says what the fields of service, check and watch definitions mean.
 //!
-//! Names and ranges come from their reader, `local::draft`. A field without a meaning fails the test, and
+//! Names and ranges come from their readers. A field without a meaning fails the test, and
 //! so does a meaning without a field.
 
 use itertools::Itertools as _;
@@ -67,6 +67,29 @@ alias_service: Makes an alias check, which is as healthy as this instance.
 alias_node: Node of `alias_service`. Without that, the check is as healthy as this node.
 token: Has no effect.";
 
+/// Fields of a watch, one a line.
+pub(super) const WATCH: &str = "\
+type: What to watch: `key`, `keyprefix`, `services`, `service`, `nodes`, `checks` or `event`. Required.
+key: Key to watch. The type `key` needs it.
+prefix: Start of the keys to watch, or `/` for all. The type `keyprefix` needs it.
+service: Service to watch. The type `service` needs it, and `checks` takes it.
+tag: Keeps only the instances with all these tags. One string may stand for the list.
+passingonly: Keeps only the instances whose checks all pass.
+state: Keeps only the checks in this state: `passing`, `warning`, `critical` or `any`.
+name: Keeps only the events of this name.
+datacenter: Datacenter to ask. Default: the agent's own.
+stale: Lets any server answer, not only the leader.
+handler_type: Kind of the handler: `script` or `http`. Default: `script`.
+args: Program to run, with its arguments.
+handler: Command for a shell, in place of `args`.
+timeout: Longest time for one run of the program. Default: 10 min.
+http_handler_config.path: URL that gets the request.
+http_handler_config.method: Method of the request. Default: `POST`.
+http_handler_config.header: Further headers of the request.
+http_handler_config.timeout: Longest time for the request. Default: 10 s.
+http_handler_config.tls_skip_verify: Accepts any certificate.
+token: Has no effect.";
+
 /// Writes the table of the fields in a list of definitions, in the order of `meanings`.
 pub(super) fn fields(list: &Shape, meanings: &str) -> String {
     let Shape::List(definition) = list else {
@@ -80,6 +103,9 @@ pub(super) fn fields(list: &Shape, meanings: &str) -> String {
         [format!("`{name}`"), meaning.to_owned(), values(&shape)]
     });
     let table = table(["field", "meaning", "value"], rows);
+    if fields.is_empty() {
+        return table;
+    }
     let refused = fields.iter().map(|(name, shape)| {
         assert_eq!(*shape, Shape::Unsupported, "{name} has no meaning");
         format!("`{name}`")

@@ -35,6 +35,10 @@ pub(crate) fn assert_current(flags: &FlagNames) {
             definitions::fields(service, definitions::SERVICE),
         ),
         ("check", definitions::fields(check, definitions::CHECK)),
+        (
+            "watch",
+            definitions::fields(&keys["watches"], definitions::WATCH),
+        ),
         ("refused", names(&keys, &Shape::Unsupported)),
         ("ignored", names(&keys, &Shape::Any)),
     ];

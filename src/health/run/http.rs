@@ -122,6 +122,13 @@ fn shown(url: &str) -> String {
     }
 }
 
+impl Http {
+    /// Finds the mistakes that would fail every request.
+    pub(crate) fn validate(&self) -> Result<(), String> {
+        Ask::new(self)?.target().map(drop)
+    }
+}
+
 impl Ask {
     fn new(check: &Http) -> Result<Self, String> {
         let url = Url::parse(&check.url).map_err(|error| error.to_string())?;

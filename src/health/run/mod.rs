@@ -29,7 +29,7 @@ use crate::clock;
 use crate::types::excerpt::text;
 use crate::types::{Network, Status};
 
-use super::{Mechanism, Report, Schedule};
+use super::{Http, Mechanism, Report, Schedule};
 
 pub use self::alias::{AliasTarget, FollowedCheck, Probe};
 use self::dial::Dialer;
@@ -140,6 +140,23 @@ impl Runner {
     /// clouds, which are closed otherwise. Replaces those of before.
     pub fn allow(&self, networks: Vec<Network>) {
         self.dialer.guard.allow(networks);
+    }
+
+    /// Sends the request of `http` as a check would, for a caller that is no check.
+    ///
+    /// # Errors
+    /// No answer within `limit`, or none with a status of 2xx.
+    pub(crate) async fn request(&self, http: &Http, limit: Duration) -> Result<Box<str>, Box<str>> {
+        let run = Run {
+            runner: self,
+            deadline: Deadline::after(limit),
+            octets_max: FAILURE_OCTETS_MAX,
+        };
+        let report = http::run(run, http).await?;
+        match report.status {
+            Status::Passing => Ok(report.output),
+            _ => Err(report.output),
+        }
     }
 
     /// Carries out one run of a check. At most `octets_max` octets of what the peer says are kept.

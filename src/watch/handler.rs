@@ -1,0 +1,43 @@
+//! Hands a change to a program or a URL, within a time limit.
+
+use std::time::Duration;
+
+use super::view::{Change, INDEX_VARIABLE};
+use crate::health::{Http, Runner};
+use crate::program::Program;
+
+/// Most octets of a program's output that reach the log.
+const OUTPUT_OCTETS_MAX: usize = 4_096;
+
+/// The receiver of a watch's changes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Handler {
+    /// A program with its arguments.
+    Program(Vec<String>, Duration),
+    /// A request, still without its body.
+    Request(Http, Duration),
+}
+
+impl Handler {
+    /// Runs it once, and gives its output or the reason why it failed.
+    pub(super) async fn run(&self, change: &Change, runner: &Runner) -> Result<String, String> {
+        let index = change.index.to_string();
+        match self {
+            Self::Program(args, limit) => {
+                let program = Program::start(args, &[(INDEX_VARIABLE, &index)])?;
+                let end = program.finish(change.content.as_bytes(), OUTPUT_OCTETS_MAX);
+                let end = tokio::time::timeout(*limit, end).await;
+                match end.map_err(|_| format!("killed after {limit:?}"))?? {
+                    (status, output) if status.success() => Ok(output),
+                    (status, output) => Err(format!("{status}; output: {output}")),
+                }
+            }
+            Self::Request(http, limit) => {
+                let mut http = http.clone();
+                http.body = change.content.as_str().into();
+                http.header.push(("X-Consul-Index".to_owned(), vec![index]));
+                Ok(runner.request(&http, *limit).await?.into())
+            }
+        }
+    }
+}

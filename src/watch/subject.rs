@@ -1,0 +1,235 @@
+//! Validates what a watch is to follow, and reads it once.
+
+use std::time::Duration;
+
+use data_encoding::BASE64;
+use serde::Serialize;
+use serde_json::ser::{PrettyFormatter, Serializer};
+use serde_json::value::RawValue;
+
+use crate::client::http::{HttpClient, Method, RequestError, encode, with_query};
+use crate::client::kv::{Entry, Indexed, KvClient, LongPoll};
+
+/// How long an agent may hold back an answer.
+const WAIT: Duration = Duration::from_secs(300);
+const TYPES: &str = "key, keyprefix, services, service, nodes, checks or event";
+
+/// The type and the conditions of a watch, as flags or a file give them.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Selection {
+    pub(crate) kind: Option<String>,
+    pub(crate) key: Option<String>,
+    pub(crate) prefix: Option<String>,
+    pub(crate) service: Option<String>,
+    pub(crate) tags: Vec<String>,
+    pub(crate) passing_only: Option<bool>,
+    pub(crate) state: Option<String>,
+    pub(crate) name: Option<String>,
+    pub(crate) datacenter: Option<String>,
+    pub(crate) stale: bool,
+}
+
+/// A read that a watch repeats.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Subject {
+    resource: Resource,
+    parameters: Vec<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Resource {
+    Key(String),
+    Prefix(String),
+    /// A view of the catalog, by its path.
+    Catalog(String),
+    Events,
+}
+
+/// A read has failed. Reading again is safe.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ReadError {
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    #[error("the answer has no X-Consul-Index")]
+    Index,
+    #[error("the answer is not the JSON expected: {0}")]
+    Json(#[from] serde_json::Error),
+}
+
+impl Selection {
+    /// Makes the subject. A complaint writes `dash` before each name: flags have one, fields none.
+    pub(crate) fn validate(&self, dash: &str) -> Result<Subject, String> {
+        let kind = self.kind.as_deref();
+        let kind = kind.ok_or_else(|| format!("{dash}type is missing: {TYPES}"))?;
+        let needed = |name: &str, value: &Option<String>| {
+            let value = value.clone().filter(|value| !value.is_empty());
+            value.ok_or_else(|| format!("{dash}type={kind} needs {dash}{name}"))
+        };
+        let catalog = |path: &str, last: &str| Resource::Catalog(format!("{path}{}", encode(last)));
+        let resource = match (kind, &self.service, self.state.as_deref()) {
+            ("key", ..) => Resource::Key(needed("key", &self.key)?),
+            ("keyprefix", ..) => Resource::Prefix(needed("prefix", &self.prefix)?),
+            ("services" | "nodes", ..) => catalog("/v1/catalog/", kind),
+            ("service", name, _) => catalog("/v1/health/service/", &needed("service", name)?),
+            ("checks", Some(_), Some(_)) => {
+                return Err(format!(
+                    "{dash}type=checks takes {dash}service or {dash}state, not both"
+                ));
+            }
+            ("checks", name @ Some(_), _) => {
+                catalog("/v1/health/checks/", &needed("service", name)?)
+            }
+            ("checks", _, state) => match state.unwrap_or("any") {
+                state @ ("any" | "passing" | "warning" | "critical") => {
+                    catalog("/v1/health/state/", state)
+                }
+                state => {
+                    let states = "passing, warning, critical or any";
+                    return Err(format!("{dash}state={state}: expected {states}"));
+                }
+            },
+            ("event", ..) => Resource::Events,
+            _ => return Err(format!("{dash}type={kind}: expected {TYPES}")),
+        };
+        self.refuse_foreign_conditions(kind, dash)?;
+        Ok(Subject {
+            resource,
+            parameters: self.parameters(),
+        })
+    }
+
+    /// Refuses a condition that the type has no use for: it must not look as if it were met.
+    fn refuse_foreign_conditions(&self, kind: &str, dash: &str) -> Result<(), String> {
+        let conditions = [
+            ("key", self.key.is_some(), &["key"][..]),
+            ("name", self.name.is_some(), &["event"]),
+            ("passingonly", self.passing_only.is_some(), &["service"]),
+            ("prefix", self.prefix.is_some(), &["keyprefix"]),
+            ("service", self.service.is_some(), &["service", "checks"]),
+            ("state", self.state.is_some(), &["checks"]),
+            ("tag", !self.tags.is_empty(), &["service"]),
+        ];
+        for (name, is_given, kinds) in conditions {
+            if is_given && !kinds.contains(&kind) {
+                let kinds = kinds.join(" and ");
+                return Err(format!(
+                    "{dash}{name} is not for {dash}type={kind}, only for {kinds}"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn parameters(&self) -> Vec<String> {
+        let pair = |name: &'static str| move |value: &String| format!("{name}={}", encode(value));
+        let mut all: Vec<_> = self.datacenter.iter().map(pair("dc")).collect();
+        all.extend(self.stale.then(|| "stale=".to_owned()));
+        all.extend(self.tags.iter().map(pair("tag")));
+        all.extend((self.passing_only == Some(true)).then(|| "passing=1".to_owned()));
+        all.extend(self.name.iter().map(pair("name")));
+        all
+    }
+}
+
+impl Subject {
+    /// Reads it once, as indented JSON.
+    pub(crate) async fn show(mut self, client: &HttpClient) -> Result<String, ReadError> {
+        self.parameters.push("pretty".to_owned());
+        Ok(self.read(client, 0).await?.content)
+    }
+
+    pub(super) fn is_events(&self) -> bool {
+        self.resource == Resource::Events
+    }
+
+    /// Reads it as JSON, in a long poll unless `index` is 0.
+    pub(super) async fn read(
+        &self,
+        client: &HttpClient,
+        index: u64,
+    ) -> Result<Indexed<String>, ReadError> {
+        let poll = (index > 0).then_some(LongPoll { index, wait: WAIT });
+        let keys = || KvClient::new(client.clone(), self.parameters.clone());
+        let (index, content) = match &self.resource {
+            Resource::Key(key) => {
+                let Indexed { index, content } = keys().get(key, poll).await?;
+                (index, indented(&content.map(KeyShape::from))?)
+            }
+            Resource::Prefix(prefix) => {
+                let Indexed { index, content } = keys().list(prefix, poll).await?;
+                let entries: Vec<_> = content.into_iter().map(KeyShape::from).collect();
+                // Handlers know `null` from Consul for a prefix without keys.
+                (index, indented(&Some(entries).filter(|it| !it.is_empty()))?)
+            }
+            Resource::Catalog(path) => self.read_path(client, path, index).await?,
+            Resource::Events => self.read_path(client, "/v1/event/list", index).await?,
+        };
+        Ok(Indexed { index, content })
+    }
+
+    async fn read_path(
+        &self,
+        client: &HttpClient,
+        path: &str,
+        index: u64,
+    ) -> Result<(u64, String), ReadError> {
+        let (mut client, mut parameters) = (client.clone(), self.parameters.clone());
+        if index > 0 {
+            parameters.push(format!("index={index}&wait={}s", WAIT.as_secs()));
+            // Agents wait up to a sixteenth longer than asked.
+            client.limit += WAIT + WAIT / 16;
+        }
+        let path = with_query(path, &parameters);
+        let (headers, content): (_, Box<RawValue>) = client.read(Method::GET, &path, "").await?;
+        let index = headers.get("x-consul-index");
+        let index = index.and_then(|value| value.to_str().ok()?.parse().ok());
+        Ok((index.ok_or(ReadError::Index)?, content.get().to_owned()))
+    }
+}
+
+/// A key as handlers get it: its fields have another order than in the API, and `Session` is always there.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct KeyShape {
+    key: String,
+    create_index: u64,
+    modify_index: u64,
+    lock_index: u64,
+    flags: u64,
+    value: Option<String>,
+    session: String,
+}
+
+impl From<Entry> for KeyShape {
+    fn from(entry: Entry) -> Self {
+        Self {
+            key: entry.key,
+            create_index: entry.create_index,
+            modify_index: entry.modify_index,
+            lock_index: entry.lock_index,
+            flags: entry.flags,
+            value: (!entry.value.is_empty()).then(|| BASE64.encode(&entry.value)),
+            session: entry.session.unwrap_or_default(),
+        }
+    }
+}
+
+/// Writes JSON with four spaces for each level, as agents do.
+fn indented(value: &impl Serialize) -> serde_json::Result<String> {
+    let mut writer = Serializer::with_formatter(Vec::new(), PrettyFormatter::with_indent(b"    "));
+    value.serialize(&mut writer)?;
+    Ok(String::from_utf8_lossy(&writer.into_inner()).into_owned())
+}
+
+/// Names the watch in the log, by the path and query of its read.
+impl std::fmt::Display for Subject {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let path = match &self.resource {
+            Resource::Key(key) => format!("/v1/kv/{key}"),
+            Resource::Prefix(prefix) => format!("/v1/kv/{prefix}*"),
+            Resource::Catalog(path) => path.clone(),
+            Resource::Events => "/v1/event/list".to_owned(),
+        };
+        formatter.write_str(&with_query(&path, &self.parameters))
+    }
+}

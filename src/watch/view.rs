@@ -1,0 +1,137 @@
+//! The loop of every watch: reads a subject again and again, and tells its changes.
+
+use std::time::Duration;
+
+use serde_json::value::RawValue;
+
+use super::subject::{ReadError, Subject};
+use crate::client::http::HttpClient;
+use crate::client::kv::Indexed;
+
+/// The variable in which a program finds the index of its input.
+pub(crate) const INDEX_VARIABLE: &str = "CONSUL_INDEX";
+/// Pause after the first failed read; it doubles with each further one.
+const PAUSE: Duration = Duration::from_secs(1);
+/// Longest pause.
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// The input of one run of a handler: one line of JSON with its line feed, and the index.
+pub(crate) type Change = Indexed<String>;
+
+/// A subject, and what was last seen of it.
+pub(crate) struct View {
+    client: HttpClient,
+    subject: Subject,
+    /// Index of the last answer; 0 before the first and after an index that went back.
+    index: u64,
+    last: Option<String>,
+}
+
+impl View {
+    /// Makes a view whose first change is the present state.
+    pub(crate) fn new(client: HttpClient, subject: Subject) -> Self {
+        Self {
+            client,
+            subject,
+            index: 0,
+            last: None,
+        }
+    }
+
+    /// Waits for the next change. `failed` learns of each failed read, and of the pause that follows.
+    pub(crate) async fn next(&mut self, failed: impl Fn(&ReadError, Duration)) -> Change {
+        let mut failures = 0_u32;
+        loop {
+            match self.read().await {
+                Ok(Some(change)) => return change,
+                Ok(None) => failures = 0,
+                Err(error) => {
+                    failures = failures.saturating_add(1);
+                    failed(&error, pause(failures));
+                    tokio::time::sleep(pause(failures)).await;
+                }
+            }
+        }
+    }
+
+    /// Reads once, in a long poll if there was an answer before; `None` if nothing changed.
+    pub(crate) async fn read(&mut self) -> Result<Option<Change>, ReadError> {
+        let read = Box::pin(self.subject.read(&self.client, self.index));
+        let Indexed { index, content } = read.await?;
+        let content = one_line(&content);
+        let changed = self.last.is_none() || index != self.index;
+        let changed = changed && self.last.as_ref() != Some(&content);
+        // An index that went back belongs to another history: begin again. That of events has no order.
+        let went_back = index < self.index && !self.subject.is_events();
+        self.index = if went_back { 0 } else { index.max(1) };
+        if !changed {
+            return Ok(None);
+        }
+        let news = match &self.last {
+            Some(last) if self.subject.is_events() => match new_events(last, &content)? {
+                // The agent has only forgotten old events.
+                none if none == "[]" => return Ok(None),
+                events => events,
+            },
+            _ => content.clone(),
+        };
+        self.last = Some(content);
+        let content = news + "\n";
+        Ok(Some(Change { index, content }))
+    }
+}
+
+/// The events of the JSON list `now` that are not in the list `before`. An event never changes and
+/// has an id of its own, so its text tells it from all others.
+fn new_events(before: &str, now: &str) -> serde_json::Result<String> {
+    let before: Vec<&RawValue> = serde_json::from_str(before)?;
+    let mut now: Vec<&RawValue> = serde_json::from_str(now)?;
+    now.retain(|event| before.iter().all(|seen| seen.get() != event.get()));
+    serde_json::to_string(&now)
+}
+
+/// How long to pause after so many failures in a row.
+fn pause(failures: u32) -> Duration {
+    let doubled = 1_u32
+        .checked_shl(failures.saturating_sub(1))
+        .unwrap_or(u32::MAX);
+    PAUSE.saturating_mul(doubled).min(PAUSE_MAX)
+}
+
+/// JSON without blanks between its parts: programs read it by the line, and an agent in development
+/// mode breaks its answers into many.
+fn one_line(json: &str) -> String {
+    let (mut quoted, mut escaped) = (false, false);
+    json.chars()
+        .filter(|letter| {
+            let kept = quoted || !letter.is_ascii_whitespace();
+            quoted ^= *letter == '"' && !escaped;
+            escaped = *letter == '\\' && !escaped;
+            kept
+        })
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_program_is_given_one_line() {
+        let json = "{\n  \"a b\": [1,\n 2], \"c\\\\\": \"x \\\" y\"\n}";
+        assert_eq!(one_line(json), "{\"a b\":[1,2],\"c\\\\\":\"x \\\" y\"}");
+    }
+
+    #[test]
+    fn events_that_were_seen_are_left_out() {
+        let new = |before| new_events(before, r#"[{"ID":"b"}, {"ID":"c"}]"#).unwrap();
+        assert_eq!(new("[]"), r#"[{"ID":"b"},{"ID":"c"}]"#);
+        assert_eq!(new(r#"[{"ID":"a"}, {"ID":"b"}]"#), r#"[{"ID":"c"}]"#);
+    }
+
+    #[test]
+    fn pauses_double_up_to_a_minute() {
+        let seconds = [1, 2, 6, 7, 100].map(|failures| pause(failures).as_secs());
+        assert_eq!(seconds, [1, 2, 32, 60, 60]);
+    }
+}
