@@ -15,6 +15,7 @@ pub mod control;
 pub mod dns;
 mod document;
 pub mod events;
+pub mod exec;
 pub mod filter;
 pub mod gossip;
 pub mod health;

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// What each module may name besides itself and [`OPEN`]; each only modules above its own line.
-const ALLOWED: [(&str, &[&str]); 31] = [
+const ALLOWED: [(&str, &[&str]); 32] = [
     ("types", &[]),
     ("document", &[]),
     ("clock", &[]),
@@ -30,6 +30,7 @@ const ALLOWED: [(&str, &[&str]); 31] = [
     ("local", &["store", "health", "api"]),
     ("events", &["filter", "gossip", "local"]),
     ("watch", &["health"]),
+    ("exec", &["events"]),
     ("leader", &["store", "gossip", "raft"]),
     ("dns", &["store", "api"]),
     (
@@ -47,10 +48,10 @@ const ALLOWED: [(&str, &[&str]); 31] = [
         "agent",
         &[
             "store", "gossip", "health", "raft", "rpc", "api", "local", "events", "leader", "dns",
-            "http", "config", "watch",
+            "http", "config", "watch", "exec",
         ],
     ),
-    ("cli", &["agent", "config", "watch"]),
+    ("cli", &["agent", "config", "events", "watch", "exec"]),
     ("main", &["cli"]),
     ("lib", &[]),
 ];

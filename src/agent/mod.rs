@@ -44,7 +44,7 @@ use crate::local::{Local, NodeCount};
 use crate::metrics::Metrics;
 use crate::task::Tasks;
 use crate::types::MemberStatus;
-use crate::{activation, dns, events, http, local, raft, rpc, watch};
+use crate::{activation, dns, events, exec, http, local, raft, rpc, watch};
 
 pub use crate::raft::{RecoverError, StoppedServer};
 pub use banner::{GREETING, banner};
@@ -333,10 +333,14 @@ async fn start_parts(
         local: local.clone(),
         explainer,
         membership: Some(membership.clone()),
-        events,
+        events: events.clone(),
     };
     let http = http::start(config.http.clone(), dependencies, &metrics, &layers.front).await?;
     let watches = watch::start(&config.watches, http.client(), &metrics, &layers.front);
+    if !config.disable_remote_exec {
+        let node = &config.identity.node;
+        exec::start(node, &events, http.client(), &metrics, &layers.front);
+    }
     reloader.started(http.clone(), watches);
     if let Some(listener) = listener {
         if let Some(raft) = &raft {

@@ -14,7 +14,6 @@ pub(super) fn refusal(name: &str) -> Option<Exit> {
         "config" => "not offered: configuration entries are for a service mesh, and herald is none",
         "connect" => "not offered: herald is not a service mesh",
         "debug" => "not offered: `herald info` and `herald monitor` show what an agent does",
-        "exec" => "not offered: herald does not run commands on other machines",
         "intention" => "not offered: intentions are for a service mesh, and herald is none",
         "peering" => "not offered: herald has no cluster peering",
         "tls" => "not offered: certificates are made with a tool of their own, such as openssl",

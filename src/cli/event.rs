@@ -6,7 +6,7 @@ use serde::Deserialize;
 use super::connection::{Connection, with_query};
 use super::text::escape;
 use super::{Exit, block_on, flags, print};
-use crate::client::http::{Method, encode};
+use crate::client::http::{HttpClient, Method, encode};
 
 /// Sends an event with a name and perhaps a payload to all agents of the datacenter, or to those
 /// that filters choose. `/v1/event/list` shows the events that an agent has been sent.
@@ -17,6 +17,15 @@ pub(super) struct Options {
     /// Name of the event.
     #[arg(long, value_name = "name", default_value = "")]
     name: String,
+    #[command(flatten)]
+    recipients: Recipients,
+    /// What the event carries.
+    payload: Vec<String>,
+}
+
+/// Flags that choose the agents for which an event is meant.
+#[derive(Debug, clap::Args)]
+pub(super) struct Recipients {
     /// Only for nodes whose name matches this regular expression.
     #[arg(long, value_name = "expression", default_value = "")]
     node: String,
@@ -27,8 +36,6 @@ pub(super) struct Options {
     /// with -service.
     #[arg(long, value_name = "expression", default_value = "")]
     tag: String,
-    /// What the event carries.
-    payload: Vec<String>,
 }
 
 #[derive(Deserialize)]
@@ -42,9 +49,10 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     options.validate()?;
     let client = options.connection.client()?;
     let payload = options.payload.first().cloned().unwrap_or_default();
-    let fired = block_on(client.read::<FiredEvent>(Method::PUT, &options.path(), payload))?;
-    let (_, fired) = fired.context("Error firing event")?;
-    print(&format!("Event ID: {}\n", escape(&fired.id)));
+    let fired = options
+        .recipients
+        .fire(&client, &options.name, payload, Vec::new());
+    print(&format!("Event ID: {}\n", escape(&block_on(fired)??)));
     Ok(())
 }
 
@@ -53,28 +61,39 @@ impl Options {
         if self.name.is_empty() {
             bail!("Event name must be specified");
         }
-        if self.service.is_empty() && !self.tag.is_empty() {
-            bail!("Cannot provide tag filter without service filter.");
-        }
+        self.recipients.validate()?;
         if self.payload.len() > 1 {
             bail!("Too many command line arguments.");
         }
         Ok(())
     }
+}
 
-    fn path(&self) -> String {
+impl Recipients {
+    pub(super) fn validate(&self) -> Result<()> {
+        if self.service.is_empty() && !self.tag.is_empty() {
+            bail!("Cannot provide tag filter without service filter.");
+        }
+        Ok(())
+    }
+
+    /// Sends them an event, with further query `parameters`, and gives its id.
+    pub(super) async fn fire(
+        &self,
+        client: &HttpClient,
+        name: &str,
+        payload: String,
+        mut parameters: Vec<String>,
+    ) -> Result<String> {
         let filters = [
             ("node", &self.node),
             ("service", &self.service),
             ("tag", &self.tag),
         ];
         let given = filters.iter().filter(|(_, filter)| !filter.is_empty());
-        let parameters: Vec<String> = given
-            .map(|(name, filter)| format!("{name}={}", encode(filter)))
-            .collect();
-        with_query(
-            &format!("/v1/event/fire/{}", encode(&self.name)),
-            &parameters,
-        )
+        parameters.extend(given.map(|(name, filter)| format!("{name}={}", encode(filter))));
+        let path = with_query(&format!("/v1/event/fire/{}", encode(name)), &parameters);
+        let fired = client.read::<FiredEvent>(Method::PUT, &path, payload).await;
+        Ok(fired.context("Error firing event")?.1.id)
     }
 }

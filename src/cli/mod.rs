@@ -16,6 +16,7 @@ mod container;
 mod demo;
 mod environment;
 mod event;
+mod exec;
 mod explain;
 mod flags;
 mod force_leave;
@@ -99,13 +100,14 @@ macro_rules! commands {
 }
 use commands;
 
-const COMMANDS: [Command; 27] = commands! {
+const COMMANDS: [Command; 28] = commands! {
     "agent" => agent::run(agent::Options): "Runs an agent: HTTP, DNS, checks",
     "catalog" => catalog::run[catalog::COMMANDS]: "Shows datacenters, nodes and services",
     "completion" => completion::run(completion::Options): "Prints completions for a shell",
     "container" => container::run(container::Options): "Runs a command as the first process of a container",
     "demo" => demo::run(demo::Options): "Starts an agent, registers services and asks its DNS",
     "event" => event::run(event::Options): "Sends an event to the agents of a datacenter",
+    "exec" => exec::run(exec::Options): "Runs a command on the agents that allow it",
     "explain" => explain::run(explain::Options): "Says why a DNS question gets its answer",
     "force-leave" => force_leave::run(force_leave::Options):
         "Declares that a failed member has left",
@@ -130,7 +132,7 @@ const COMMANDS: [Command; 27] = commands! {
     "validate" => validate::run(validate::Options): "Checks configuration files",
     "version" => version::run(version::Options): "Prints the version",
     "watch" => watch::run(watch::Options):
-        "Shows a view of the catalog, or runs a program at each change",
+        "Shows keys, services or events, or runs a program at each change",
 };
 
 /// Runs the command that `arguments` (without the program's name) spell and returns the exit code.

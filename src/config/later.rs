@@ -145,7 +145,7 @@ const TELEMETRY: [&str; 22] = [
 
 const TLS: [&str; 2] = ["tls_cipher_suites", "tls_min_version"];
 
-const TOP: [&str; 63] = [
+const TOP: [&str; 62] = [
     "acl",
     "acl_agent_master_token",
     "acl_agent_token",
@@ -173,7 +173,6 @@ const TOP: [&str; 63] = [
     "disable_anonymous_signature",
     "disable_host_node_id",
     "disable_http_unprintable_char_filter",
-    "disable_remote_exec",
     "disable_update_check",
     "discard_check_output",
     "discovery_max_stale",

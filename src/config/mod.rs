@@ -102,6 +102,9 @@ keys! {
         definitions: local::FileDefinitions => local::FileDefinitions::key().reloads(),
         /// Watches that the agent runs: one definition or a list of them. Default: none.
         watches: Vec<watch::Definition> => key_with("watches", watch::Definition::read_all).reloads(),
+        /// Keeps the agent from running the commands of `herald exec`. With `false`, everybody who can
+        /// write keys and send events can run any program as the agent's user.
+        disable_remote_exec: bool = true => key("disable_remote_exec").shown("DisableRemoteExec"),
         /// This node's own entry in the catalog.
         leader: leader::Config = leader::Config {
             node: identity.entry(),

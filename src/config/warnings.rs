@@ -21,6 +21,7 @@ pub(super) fn warnings(found: &[Problem], tree: &Node, config: &Config) -> Vec<S
     warnings.extend(about_count(config.identity.expect));
     warnings.extend(about_name(&config.identity));
     warnings.extend(about_programs(config));
+    warnings.extend(about_remote_exec(config));
     warnings.extend(about_strangers(config));
     warnings.extend(about_certificates(config));
     warnings.extend(about_gossip_key(tree));
@@ -85,6 +86,15 @@ fn about_programs(config: &Config) -> Option<String> {
              it can run programs here. With enable_local_script_checks only checks of this agent's \
              files may."
         )
+    })
+}
+
+/// About commands that every client of the cluster may run here.
+fn about_remote_exec(config: &Config) -> Option<String> {
+    (!config.disable_remote_exec).then(|| {
+        "disable_remote_exec is false: everybody who reaches the HTTP port of any agent of this \
+         cluster can run programs here."
+            .to_owned()
     })
 }
 

@@ -28,8 +28,10 @@ use filters::Filters;
 
 /// Events that are kept at most; a further one takes the place of the oldest.
 pub const KEPT_MAX: usize = 256;
-/// The event of the reference that asks agents to run a command, which none does here.
-const EXECUTION: &str = "_rexec";
+/// Name of the event that asks agents to run a command. It is handed on, but not kept.
+pub const EXECUTION: &str = "_rexec";
+/// Most of those that wait to be looked at.
+const EXECUTIONS_MAX: usize = 32;
 
 /// Events in the order in which they came, the newest last.
 pub type Recent = Arc<[Arc<Event>]>;
@@ -38,6 +40,7 @@ pub type Recent = Arc<[Arc<Event>]>;
 #[derive(Clone, Debug)]
 pub struct Events {
     recent: watch::Receiver<Recent>,
+    executions: broadcast::Sender<Arc<Event>>,
 }
 
 impl Events {
@@ -45,24 +48,34 @@ impl Events {
     pub fn recent(&self) -> watch::Receiver<Recent> {
         self.recent.clone()
     }
+
+    /// Gives the [`EXECUTION`] events for this agent from now on.
+    pub fn executions(&self) -> broadcast::Receiver<Arc<Event>> {
+        self.executions.subscribe()
+    }
 }
 
 /// Keeps the events among those that `heard` tells, as long as they are for the node and services
 /// of `local`.
 pub fn start(heard: broadcast::Receiver<UserEvent>, local: Local, tasks: &Tasks) -> Events {
     let (keep, recent) = watch::channel(Recent::from([]));
-    tasks.spawn(follow(heard, local, keep));
-    Events { recent }
+    let executions = broadcast::Sender::new(EXECUTIONS_MAX);
+    tasks.spawn(follow(heard, local, keep, executions.clone()));
+    Events { recent, executions }
 }
 
 async fn follow(
     mut heard: broadcast::Receiver<UserEvent>,
     local: Local,
     keep: watch::Sender<Recent>,
+    executions: broadcast::Sender<Arc<Event>>,
 ) {
     loop {
-        match heard.recv().await {
-            Ok(told) => take(&told, &local, &keep),
+        match heard.recv().await.map(|told| select(&told, &local)) {
+            // Nobody listens where remote execution is off.
+            Ok(Some(event)) if event.name == EXECUTION => drop(executions.send(event.into())),
+            Ok(Some(event)) => keep.send_modify(|recent| *recent = with(recent, event)),
+            Ok(None) => {}
             Err(RecvError::Lagged(missed)) => {
                 tracing::warn!(missed, "events came faster than they could be looked at");
             }
@@ -71,26 +84,22 @@ async fn follow(
     }
 }
 
-/// Keeps what was told, if it is an event for this agent.
-fn take(told: &UserEvent, local: &Local, keep: &watch::Sender<Recent>) {
+/// Gives what was told, if it is an event for this agent.
+fn select(told: &UserEvent, local: &Local) -> Option<Event> {
     if !told.name.starts_with(EVENT_PREFIX) {
-        return;
+        return None;
     }
-    let (event, filters) = match receive(told) {
-        Ok(received) => received,
-        Err(error) => {
-            tracing::debug!(name = %told.name, "an event is left out: {error}");
-            return;
-        }
-    };
+    let (event, filters) = receive(told)
+        .inspect_err(|error| tracing::debug!(name = %told.name, "an event is left out: {error}"))
+        .ok()?;
     let state = local.state();
     let services = state.services().map(AsRef::as_ref);
-    if event.name == EXECUTION || !filters.take(local.node_name().as_str(), services) {
+    if !filters.take(local.node_name().as_str(), services) {
         tracing::debug!(name = %event.name, id = %event.id, "an event is not for this agent");
-        return;
+        return None;
     }
     tracing::debug!(name = %event.name, id = %event.id, "new event");
-    keep.send_modify(|recent| *recent = with(recent, event));
+    Some(event)
 }
 
 fn receive(told: &UserEvent) -> Result<(Event, Filters), ReceiveError> {

@@ -12,8 +12,10 @@ async fn complete(words: &[&str]) -> Vec<String> {
     let ask = "\nCOMP_WORDS=(\"$@\"); COMP_CWORD=$(($# - 1))\n\
                _herald herald \"${COMP_WORDS[COMP_CWORD]}\" \"${COMP_WORDS[COMP_CWORD-1]}\"\n\
                printf '%s\\n' \"${COMPREPLY[@]}\"\n";
-    let text = script.out + ask;
-    let arguments = [&["-c", &text, "bash"], words].concat();
+    // As an argument the script would be longer than Linux allows.
+    let directory = Directory::new();
+    let file = directory.write("script", &(script.out + ask));
+    let arguments = [&[file.to_str().unwrap()], words].concat();
     let finished = finish(command("bash".as_ref(), &arguments)).await;
     assert_eq!(finished.code, 0, "{}", finished.err);
     finished.out.lines().map(str::to_owned).collect()

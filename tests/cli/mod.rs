@@ -5,6 +5,7 @@ mod cluster;
 mod connection;
 mod container;
 mod drain;
+mod exec;
 mod forward_config;
 mod generated;
 mod kv;

@@ -111,7 +111,6 @@ async fn commands_that_are_not_offered_say_why() {
             "configuration entries are for a service mesh, and herald is none",
         ),
         ("connect", "herald is not a service mesh"),
-        ("exec", "herald does not run commands on other machines"),
         (
             "intention",
             "intentions are for a service mesh, and herald is none",

@@ -9,6 +9,7 @@ mod client;
 mod cluster;
 mod consul;
 mod doubt;
+mod exec;
 mod lock;
 mod pool;
 mod process;

@@ -37,13 +37,18 @@ impl TestAgent {
     /// no change that a test waits for.
     pub(crate) async fn settled() -> Self {
         let agent = Self::start().await;
+        agent.settle().await;
+        agent
+    }
+
+    /// Waits until it is in its own catalog, with its check.
+    pub(crate) async fn settle(&self) {
         eventually(async || {
-            let node = get(agent.http_address(), "/v1/catalog/node/n1?stale=").await;
-            let checks = get(agent.http_address(), "/v1/health/node/n1?stale=").await;
+            let node = get(self.http_address(), "/v1/catalog/node/n1?stale=").await;
+            let checks = get(self.http_address(), "/v1/health/node/n1?stale=").await;
             node.json()["Services"]["consul"].is_object() && checks.json()[0].is_object()
         })
         .await;
-        agent
     }
 
     /// The same with a configuration file of this content.

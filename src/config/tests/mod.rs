@@ -443,10 +443,10 @@ fn keys_of_features_to_come_are_refused_by_name_unless_they_ask_for_nothing() {
     );
     assert!(complaint(r#"{"ports": {"https": 8501}}"#).contains("ports.https: is not supported"));
     assert!(complaint(r#"{"protocol": 4}"#).contains("protocol: is not supported yet"));
-    assert!(complaint(r#"{"disable_remote_exec": false}"#).contains("not supported yet"));
+    assert!(complaint(r#"{"disable_update_check": false}"#).contains("not supported yet"));
     assert!(complaint(r#"{"acl": {"enabled": true}}"#).contains("acl: is not supported yet"));
     let quiet = r#"{"recursors": [], "enable_debug": false, "acl": {}, "log_file": "",
-        "disable_remote_exec": true, "protocol": 3, "raft_protocol": 3,
+        "disable_update_check": true, "protocol": 3, "raft_protocol": 3,
         "ui_content_path": "/ui/", "discovery_max_stale": "0s", "ports": {"https": -1}, "encrypt_verify_incoming": null}"#;
     assert!(read(quiet).is_ok());
 }

@@ -1,0 +1,302 @@
+//! `herald exec`: has agents run a command, and shows their output. `crate::exec` has the protocol.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Read as _;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, ensure};
+use data_encoding::BASE64;
+use itertools::Itertools;
+use serde_json::{Value, json};
+
+use super::connection::{Connection, ServerRead, with_query};
+use super::event::Recipients;
+use super::interruption::Interruption;
+use super::text::{Stream, escape};
+use super::{Exit, block_on, flags, print};
+use crate::client::http::HttpClient;
+use crate::client::kv::{Condition, KvClient, LongPoll};
+use crate::client::session::{Behavior, Session, SessionClient};
+use crate::clock;
+use crate::events::EXECUTION;
+use crate::exec::{Address, Job, Reply};
+use crate::types::duration::{self, Span};
+
+const SESSION_NAME: &str = "Remote Exec";
+const SESSION_TTL: Duration = Duration::from_secs(15);
+/// Longest value of `-wait` and `-wait-repl`.
+const WAIT_MAX: Duration = Duration::from_secs(86_400);
+/// Exit code if a command failed, or an agent did not finish.
+const FAILED: u8 = 2;
+
+/// Runs a command on all agents with `disable_remote_exec = false`, or on those that filters choose,
+/// and shows their output. The exit code is 2 if the command failed or did not finish on any of them.
+#[derive(Debug, clap::Parser)]
+pub(super) struct Options {
+    #[command(flatten)]
+    connection: Connection,
+    #[command(flatten)]
+    read: ServerRead,
+    #[command(flatten)]
+    recipients: Recipients,
+    /// Start of the keys that hold the command and its output.
+    #[arg(long, value_name = "prefix", default_value = "_rexec")]
+    prefix: String,
+    /// Run the command through a shell; -shell=false runs it itself.
+    #[arg(long, num_args = 0..=1, default_value_t = true)]
+    shell: bool,
+    /// Also show each step, and each agent that acknowledges.
+    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    verbose: bool,
+    /// Time without any reply after which to end; twice that while an agent has not finished.
+    #[arg(long, value_name = "duration", value_parser = wait, default_value = "2s")]
+    wait: Duration,
+    /// Time for all servers to learn of the command before the agents do.
+    #[arg(long, value_name = "duration", value_parser = wait, default_value = "200ms")]
+    wait_repl: Duration,
+    /// Command with its arguments, or - for a script on standard input.
+    #[arg(trailing_var_arg = true, value_hint = clap::ValueHint::CommandWithArguments)]
+    command: Vec<String>,
+}
+
+pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
+    let options: Options = flags::parse("exec", arguments)?;
+    options.recipients.validate()?;
+    let job = options.job()?;
+    let client = options.connection.client()?;
+    if block_on(options.execute(&client, &job))?? {
+        Ok(())
+    } else {
+        Err(Exit::Code(FAILED))
+    }
+}
+
+fn wait(text: &str) -> Result<Duration, String> {
+    match duration::parse(text) {
+        Ok(Span::Forward(time)) if time <= WAIT_MAX => Ok(time),
+        _ => Err(format!(
+            "expected a duration from 0s to {}",
+            duration::format(WAIT_MAX)
+        )),
+    }
+}
+
+impl Options {
+    fn job(&self) -> Result<Job> {
+        let mut job = Job {
+            wait: self.wait.as_nanos().try_into()?,
+            ..Job::default()
+        };
+        let command = self.command.join(" ");
+        ensure!(!command.is_empty(), "Must specify a command to execute");
+        if command == "-" {
+            ensure!(
+                self.shell,
+                "Cannot configure -shell=false when reading from stdin"
+            );
+            let mut script = Vec::new();
+            let read = std::io::stdin().read_to_end(&mut script);
+            ensure!(
+                read.context("Failed to read stdin")? > 0,
+                "The script on stdin is empty"
+            );
+            job.script = Some(BASE64.encode(&script));
+        } else if self.shell {
+            job.command = command;
+        } else {
+            job.args = Some(self.command.clone());
+        }
+        Ok(job)
+    }
+
+    /// Runs the job within a session of its own; tells whether it succeeded wherever it started.
+    async fn execute(&self, client: &HttpClient, job: &Job) -> Result<bool> {
+        let mut interruption = Interruption::listen()?;
+        let sessions = SessionClient::new(client.clone(), self.read.datacenter());
+        let session = self.create_session(client, &sessions).await;
+        let session = session.context("Failed to create session")?;
+        self.tell(&format!("Created remote execution session: {}", session.id));
+        let address = Address {
+            prefix: self.prefix.clone(),
+            session: session.id.clone(),
+        };
+        let outcome = tokio::select! {
+            outcome = self.announce_and_follow(client, &address, job) => outcome,
+            Err(loss) = sessions.keep_alive(&session) => Err(loss.into()),
+            () = interruption.wait() => Err(anyhow!("Interrupted")),
+        };
+        // That deletes the keys too. If it fails, the end of the TTL does the same.
+        if let Err(error) = sessions.destroy(&session.id).await {
+            eprintln!("Failed to destroy session: {}", escape(&error.to_string()));
+        }
+        outcome
+    }
+
+    async fn create_session(
+        &self,
+        client: &HttpClient,
+        sessions: &SessionClient,
+    ) -> Result<Session> {
+        if self.read.datacenter.is_none() {
+            return Ok(sessions
+                .create(SESSION_NAME, SESSION_TTL, Behavior::Delete)
+                .await?);
+        }
+        // Another datacenter does not know the agent's node, so one of its servers stands in.
+        let parameters = [self.read.parameters(), vec!["passing=1".to_owned()]].concat();
+        let path = with_query("/v1/health/service/consul", &parameters);
+        let servers: Value = client.get(&path).await?;
+        let node = servers[0]["Node"]["Node"].as_str();
+        let body = json!({
+            "Name": SESSION_NAME,
+            "Node": node.context("the datacenter has no healthy server")?,
+            "Checks": [],
+            "Behavior": Behavior::Delete,
+            "TTL": duration::format(SESSION_TTL),
+        });
+        Ok(sessions.create_from(&body, SESSION_TTL).await?)
+    }
+
+    async fn announce_and_follow(
+        &self,
+        client: &HttpClient,
+        address: &Address,
+        job: &Job,
+    ) -> Result<bool> {
+        let keys = KvClient::new(client.clone(), self.read.parameters());
+        let (key, value) = (address.job_key(), serde_json::to_vec(job)?);
+        let stored = keys
+            .put(&key, &value, 0, Condition::Acquire(&address.session))
+            .await;
+        let stored = stored.context("Failed to create job file")?;
+        ensure!(stored, "Failed to create job file: {key} is locked");
+        self.tell("Uploaded remote execution spec");
+        // Agents of Consul first ask any server for the job.
+        tokio::time::sleep(self.wait_repl).await;
+        let (payload, parameters) = (serde_json::to_string(address)?, self.read.datacenter());
+        let id = self
+            .recipients
+            .fire(client, EXECUTION, payload, parameters)
+            .await?;
+        self.tell(&format!("Fired remote execution event: {id}"));
+
+        let start = clock::now();
+        let progress = self.follow(&keys, address).await;
+        let progress = progress.context("Failed to read results")?;
+        let (finished, started) = (progress.codes.len(), progress.outputs.len());
+        for (node, mut output) in progress.outputs {
+            output.end_line(&node);
+        }
+        print(&format!(
+            "{finished} / {started} node(s) completed / acknowledged\n"
+        ));
+        self.tell(&format!(
+            "Completed in {:.2} seconds",
+            (clock::now() - start).as_secs_f64()
+        ));
+        Ok(finished == started && progress.codes.iter().all(|code| code == "0"))
+    }
+
+    /// Shows the replies as they come, until none has come for the time to wait.
+    async fn follow(&self, keys: &KvClient, address: &Address) -> Result<Progress> {
+        let (mut progress, mut seen) = (Progress::default(), BTreeSet::new());
+        let (directory, mut index, mut deadline) =
+            (address.directory(), 0, clock::now() + self.wait);
+        loop {
+            let wait = deadline.saturating_duration_since(clock::now());
+            let listed = keys
+                .keys(&directory, "", Some(LongPoll { index, wait }))
+                .await?;
+            index = listed.index;
+            let new = listed
+                .content
+                .iter()
+                .filter(|key| seen.insert((*key).clone()));
+            // By name, an exit code would come before the output.
+            let replies = new
+                .filter_map(|key| address.reply_of(key))
+                .sorted()
+                .collect_vec();
+            if replies.is_empty() && clock::now() >= deadline {
+                return Ok(progress);
+            }
+            for &(node, reply) in &replies {
+                let value = match reply {
+                    Reply::Ack => None,
+                    _ => {
+                        keys.get(&address.reply_key(node, reply), None)
+                            .await?
+                            .content
+                    }
+                };
+                if reply == Reply::Ack {
+                    self.tell(&format!("==> {node}: acknowledged"));
+                }
+                progress.show(node, reply, &value.map(|it| it.value).unwrap_or_default());
+                // Heartbeats come at the pace of `wait`, so a running agent gets twice as long.
+                let is_running = progress.codes.len() < progress.outputs.len();
+                deadline = clock::now() + self.wait * if is_running { 2 } else { 1 };
+            }
+        }
+    }
+
+    /// Prints a line that only -verbose asks for.
+    fn tell(&self, line: &str) {
+        if self.verbose {
+            print(&format!("{}\n", escape(line)));
+        }
+    }
+}
+
+/// The replies so far.
+#[derive(Default)]
+struct Progress {
+    /// One for each node that has replied.
+    outputs: BTreeMap<String, Output>,
+    /// The exit code of each node that has finished.
+    codes: Vec<String>,
+}
+
+/// The output of one node, whose parts may end within a line.
+#[derive(Default)]
+struct Output {
+    stream: Stream,
+    line: String,
+}
+
+impl Progress {
+    fn show(&mut self, node: &str, reply: Reply, value: &[u8]) {
+        let output = self.outputs.entry(node.to_owned()).or_default();
+        match reply {
+            Reply::Ack => {}
+            Reply::Output(_) => output.push(node, value),
+            Reply::Exit => {
+                output.end_line(node);
+                let code = String::from_utf8_lossy(value).into_owned();
+                let line = format!("==> {node}: finished with exit code {code}");
+                print(&format!("{}\n", escape(&line)));
+                self.codes.push(code);
+            }
+        }
+    }
+}
+
+impl Output {
+    /// Prints the lines that `octets` complete, each behind the name of the node.
+    fn push(&mut self, node: &str, octets: &[u8]) {
+        for piece in self.stream.escape_lines(octets).split_inclusive('\n') {
+            self.line += piece;
+            if piece.ends_with('\n') {
+                print(&format!("    {}: {}", escape(node), self.line));
+                self.line.clear();
+            }
+        }
+    }
+
+    /// Prints a last line that has no line feed.
+    fn end_line(&mut self, node: &str) {
+        if !self.line.is_empty() {
+            self.push(node, b"\n");
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! Remote execution: the keys and the event by which `herald exec` has agents run a command.
+//!
+//! The caller creates a session that deletes its keys, writes the [`Job`], and sends an event with the
+//! [`Address`]. Each agent (`worker`) then writes its [`Reply`]s. Consul uses the same keys:
+//!
+//! ```text
+//! _rexec/<session>/job               the job, as JSON
+//! _rexec/<session>/<node>/ack        empty
+//! _rexec/<session>/<node>/out/00000  a part of the output; an empty one is a heartbeat
+//! _rexec/<session>/<node>/exit       the exit code
+//! ```
+//!
+//! **Invariant**: the caller's session locks every key, so none outlives it.
+
+mod worker;
+
+use serde::{Deserialize, Serialize};
+
+pub use worker::start;
+
+/// The place of a job among the keys; the payload of its event.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct Address {
+    pub(crate) prefix: String,
+    pub(crate) session: String,
+}
+
+/// A command for agents. Of `script`, `args` and `command` the first that is given counts.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(crate) struct Job {
+    /// The content of a file to run, in base64.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) script: Option<String>,
+    /// A program with its arguments.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) args: Option<Vec<String>>,
+    /// A command for a shell.
+    pub(crate) command: String,
+    /// Nanoseconds of silence after which an agent writes a heartbeat.
+    pub(crate) wait: u64,
+}
+
+/// A key that an agent writes. They are in the order in which it does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+pub(crate) enum Reply {
+    #[display("ack")]
+    Ack,
+    #[display("out/{_0:05x}")]
+    Output(u32),
+    #[display("exit")]
+    Exit,
+}
+
+impl Address {
+    /// Gives the start of all keys of the job, without empty parts: agents of Consul drop those.
+    pub(crate) fn directory(&self) -> String {
+        let parts = self.prefix.split('/').chain([self.session.as_str()]);
+        let parts = parts.filter(|part| !part.is_empty());
+        parts.flat_map(|part| [part, "/"]).collect()
+    }
+
+    pub(crate) fn job_key(&self) -> String {
+        self.directory() + "job"
+    }
+
+    pub(crate) fn reply_key(&self, node: &str, reply: Reply) -> String {
+        format!("{}{node}/{reply}", self.directory())
+    }
+
+    /// Gives the node and the reply that `key` stands for; `None` for any other key.
+    pub(crate) fn reply_of<'a>(&self, key: &'a str) -> Option<(&'a str, Reply)> {
+        match key.strip_prefix(&self.directory())?.rsplit_once('/')? {
+            (node, "ack") => Some((node, Reply::Ack)),
+            (node, "exit") => Some((node, Reply::Exit)),
+            (rest, number) => {
+                let number = u32::from_str_radix(number, 16).ok()?;
+                Some((rest.strip_suffix("/out")?, Reply::Output(number)))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replies_have_the_keys_that_consul_gives_them() {
+        let address = Address {
+            prefix: "/_rexec/".to_owned(),
+            session: "s".to_owned(),
+        };
+        for (reply, key) in [
+            (Reply::Ack, "_rexec/s/out/ack"),
+            (Reply::Output(26), "_rexec/s/out/out/0001a"),
+            (Reply::Exit, "_rexec/s/out/exit"),
+        ] {
+            assert_eq!(address.reply_key("out", reply), key);
+            assert_eq!(address.reply_of(key), Some(("out", reply)));
+        }
+        for key in [&address.job_key(), "_rexec/t/n/ack", "_rexec/s/n/00001"] {
+            assert_eq!(address.reply_of(key), None, "{key}");
+        }
+    }
+}

@@ -1,0 +1,232 @@
+//! Runs the jobs that events announce to this agent, and writes their output to keys.
+//!
+//! **Invariant**: a program runs only after its acknowledgement is stored. It is killed at the first reply
+//! that cannot be stored, so it ends soon after its caller.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use data_encoding::BASE64;
+use prometheus_client::metrics::counter::Counter;
+use tokio::sync::Semaphore;
+use tokio::sync::broadcast::error::RecvError;
+use tokio::time::timeout_at;
+
+use super::{Address, Job, Reply};
+use crate::client::http::{HttpClient, RequestError};
+use crate::client::kv::{Condition, KvClient};
+use crate::clock;
+use crate::events::Events;
+use crate::metrics::{Metrics, figures};
+use crate::program::{Program, Step, shell};
+use crate::task::Tasks;
+use crate::types::NodeName;
+
+/// Most jobs at a time; further ones get no acknowledgement.
+const JOBS_MAX: usize = 16;
+/// Most octets of a job's output that are stored: every server holds them in memory.
+const OUTPUT_OCTETS_MAX: usize = 4 * 1024 * 1024;
+/// Octets of output that are stored without delay.
+const PART_OCTETS: usize = 64 * 1024;
+/// Most parts of one job: 36 hours of heartbeats at the usual pace.
+const PARTS_MAX: u32 = 65_536;
+/// Longest delay of output, and shortest time between two heartbeats.
+const DELAY: Duration = Duration::from_millis(200);
+/// Longest time between two heartbeats.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+/// The exit code of a program that did not start.
+const NOT_STARTED: i32 = 255;
+/// The exit code of a program that a signal ended.
+const SIGNALLED: i32 = -1;
+
+figures! {
+    /// Counts the jobs of `herald exec`.
+    struct Counts {
+        jobs: Counter[outcome] = "exec_jobs", "Jobs of remote execution, by outcome";
+    }
+}
+
+/// A job was given up; its program has been killed, if it had started.
+#[derive(Debug, thiserror::Error)]
+enum JobError {
+    #[error("its event or its key cannot be read: {0}")]
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    #[error("its caller has gone")]
+    Gone,
+    #[error("it has not ended within {PARTS_MAX} parts of output")]
+    Endless,
+    #[error("{0}")]
+    Program(String),
+}
+
+/// Runs the jobs that `events` announce to `node`, until the tasks stop.
+pub fn start(
+    node: &NodeName,
+    events: &Events,
+    client: &HttpClient,
+    metrics: &Metrics,
+    tasks: &Tasks,
+) {
+    let worker = Arc::new(Worker {
+        node: node.clone(),
+        keys: KvClient::new(client.clone(), Vec::new()),
+        counts: Counts::new(metrics),
+        places: Semaphore::new(JOBS_MAX),
+    });
+    let (mut executions, jobs) = (events.executions(), tasks.clone());
+    tasks.spawn(async move {
+        loop {
+            let worker = Arc::clone(&worker);
+            match executions.recv().await {
+                Ok(event) => jobs.spawn(async move { worker.take(&event.payload).await }),
+                Err(RecvError::Lagged(missed)) => tracing::warn!(missed, "jobs came too fast"),
+                Err(RecvError::Closed) => return,
+            }
+        }
+    });
+}
+
+struct Worker {
+    node: NodeName,
+    keys: KvClient,
+    counts: Counts,
+    places: Semaphore,
+}
+
+impl Worker {
+    /// Runs the job that the payload of an event names, and logs how it ended.
+    async fn take(&self, payload: &[u8]) {
+        let Ok(_place) = self.places.try_acquire() else {
+            tracing::warn!(
+                "a remote command is refused: {JOBS_MAX} are running, which is the limit"
+            );
+            self.counts.jobs.with(["refused"]).inc();
+            return;
+        };
+        let outcome = match self.run(payload).await {
+            Ok(code) => {
+                tracing::info!(code, "a remote command has finished");
+                "finished"
+            }
+            Err(error) => {
+                tracing::warn!("a remote command is given up: {error}");
+                "abandoned"
+            }
+        };
+        self.counts.jobs.with([outcome]).inc();
+    }
+
+    async fn run(&self, payload: &[u8]) -> Result<i32, JobError> {
+        let address: Address = serde_json::from_slice(payload)?;
+        let entry = self.keys.get(&address.job_key(), None).await?.content;
+        let job: Job = serde_json::from_slice(&entry.ok_or(JobError::Gone)?.value)?;
+        self.reply(&address, Reply::Ack, &[]).await?;
+        let code = match launch(&job) {
+            Ok((program, _script)) => {
+                let silence = Duration::from_nanos(job.wait).clamp(DELAY, SILENCE_MAX);
+                self.relay(program, &address, silence).await?
+            }
+            Err(reason) => {
+                let line = reason + "\n";
+                self.reply(&address, Reply::Output(0), line.as_bytes())
+                    .await?;
+                NOT_STARTED
+            }
+        };
+        self.reply(&address, Reply::Exit, code.to_string().as_bytes())
+            .await?;
+        Ok(code)
+    }
+
+    /// Stores the program's output part by part, an empty one after each `silence`. Gives the exit code.
+    async fn relay(
+        &self,
+        mut program: Program,
+        address: &Address,
+        silence: Duration,
+    ) -> Result<i32, JobError> {
+        let mut room = OUTPUT_OCTETS_MAX;
+        for number in 0..PARTS_MAX {
+            let (mut part, mut code, mut due) = (Vec::new(), None, clock::now() + silence);
+            // The clock is asked too: a step that is always ready never times out.
+            while code.is_none() && part.len() < PART_OCTETS && clock::now() < due {
+                let Ok(step) = timeout_at(due, program.step()).await else {
+                    break;
+                };
+                match step.map_err(JobError::Program)? {
+                    Step::End(status) => code = Some(status.code().unwrap_or(SIGNALLED)),
+                    Step::Output(_) if room == 0 => {}
+                    Step::Output(octets) => {
+                        part.extend(octets.iter().take(room));
+                        room = room.saturating_sub(octets.len());
+                        if room == 0 {
+                            let note = format!("\n(output ends at {OUTPUT_OCTETS_MAX} bytes)\n");
+                            part.extend(note.as_bytes());
+                        }
+                        due = due.min(clock::now() + DELAY);
+                    }
+                }
+            }
+            if code.is_none() || !part.is_empty() {
+                self.reply(address, Reply::Output(number), &part).await?;
+            }
+            if let Some(code) = code {
+                return Ok(code);
+            }
+        }
+        Err(JobError::Endless)
+    }
+
+    async fn reply(&self, address: &Address, reply: Reply, value: &[u8]) -> Result<(), JobError> {
+        let key = address.reply_key(self.node.as_str(), reply);
+        let lock = Condition::Acquire(&address.session);
+        let stored = self.keys.put(&key, value, 0, lock).await?;
+        stored.then_some(()).ok_or(JobError::Gone)
+    }
+}
+
+/// Starts the program of a job. Its script, if it has one, must be kept until it ends.
+fn launch(job: &Job) -> Result<(Program, Option<ScriptFile>), String> {
+    let script = job.script.as_deref().map(ScriptFile::write).transpose();
+    let script = script.map_err(|error| format!("cannot write the script: {error}"))?;
+    let args = match (&script, &job.args) {
+        // A shell also runs a file without `#!`.
+        (Some(file), _) => [shell("\"$0\""), vec![file.0.display().to_string()]].concat(),
+        (None, Some(args)) if !args.is_empty() => args.clone(),
+        (None, _) => shell(&job.command),
+    };
+    tracing::info!(?args, "a remote command starts");
+    Ok((Program::start(&args, &[])?, script))
+}
+
+/// A temporary file that only the agent's user can read and run. Dropping it removes it.
+struct ScriptFile(PathBuf);
+
+impl ScriptFile {
+    fn write(base64: &str) -> std::io::Result<Self> {
+        let content = BASE64.decode(base64.as_bytes());
+        let content = content.map_err(std::io::Error::other)?;
+        let path = std::env::temp_dir().join(format!("herald-exec-{}", uuid::Uuid::new_v4()));
+        let mut options = File::options();
+        let mut file = options
+            .write(true)
+            .create_new(true)
+            .mode(0o700)
+            .open(&path)?;
+        let script = Self(path);
+        file.write_all(&content)?;
+        Ok(script)
+    }
+}
+
+impl Drop for ScriptFile {
+    fn drop(&mut self) {
+        drop(fs::remove_file(&self.0));
+    }
+}

@@ -1,0 +1,134 @@
+//! `herald exec`, and the agents that run its commands.
+
+use std::fs::File;
+use std::path::Path;
+use std::process::Stdio;
+
+use tokio::process::Command;
+
+use super::{Finished, ask, command, finish, herald, program, signal};
+use crate::support::agent::TestAgent;
+use crate::support::directory::Directory;
+use crate::support::eventually;
+use crate::support::http::get;
+
+const COMPLETED: &str = "1 / 1 node(s) completed / acknowledged\n";
+
+async fn willing() -> TestAgent {
+    let agent = TestAgent::with(r#"{"disable_remote_exec": false}"#).await;
+    agent.settle().await;
+    agent
+}
+
+fn exec(agent: &TestAgent, arguments: &[&str]) -> Command {
+    let address = format!("-http-addr={}", agent.http_address());
+    command(program(), &[&["exec", &address], arguments].concat())
+}
+
+/// The whole output of a run on `n1` alone.
+fn shown(lines: &[&str], code: i32) -> String {
+    let lines = lines.iter().flat_map(|line| ["    n1: ", line, "\n"]);
+    let lines: String = lines.collect();
+    format!("{lines}==> n1: finished with exit code {code}\n{COMPLETED}")
+}
+
+async fn nothing_is_left(agent: &TestAgent) {
+    let address = agent.http_address();
+    assert_eq!(get(address, "/v1/kv/?recurse").await.status, 404);
+    assert_eq!(get(address, "/v1/session/list").await.text().trim(), "[]");
+}
+
+#[tokio::test]
+async fn output_and_exit_code_come_back_and_nothing_is_left() {
+    let (agent, directory) = (willing().await, Directory::new());
+    let run = async |arguments: &[&str]| finish(exec(&agent, arguments)).await;
+    let script = directory.write("script", "#!/bin/sh\necho $0\n");
+    let mut from_input = exec(&agent, &["-"]);
+    from_input.stdin(File::open(script).unwrap());
+    let (shell, words, missing, script, others) = tokio::join!(
+        run(&["printf a; sleep 0.3; echo b >&2; printf 'c\\033'; exit 3"]),
+        run(&[
+            "-shell=false",
+            "-node=^n1$",
+            "-datacenter=dc1",
+            "echo",
+            "$HOME;"
+        ]),
+        run(&["-shell=false", "/nowhere/x"]),
+        finish(from_input),
+        run(&["-service=web", "true"]),
+    );
+    shell.is(2, &shown(&["ab", "c\\u{1b}"], 3), "");
+    words.is(0, &shown(&["$HOME;"], 0), "");
+    let reason = "fork/exec /nowhere/x: no such file or directory";
+    missing.is(2, &shown(&[reason], 255), "");
+    let file = script.out.split_whitespace().nth(1).unwrap();
+    script.is(0, &shown(&[file], 0), "");
+    eventually(async || !Path::new(file).exists()).await;
+    others.is(0, "0 / 0 node(s) completed / acknowledged\n", "");
+    nothing_is_left(&agent).await;
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn heartbeats_keep_the_caller_waiting_and_output_has_a_bound() {
+    let agent = willing().await;
+    let silent = exec(&agent, &["-wait=1s", "sleep 2.5"]);
+    let loud = exec(&agent, &["head -c 5000000 /dev/zero | tr '\\0' x"]);
+    let (silent, loud) = tokio::join!(finish(silent), finish(loud));
+    silent.is(0, &shown(&[], 0), "");
+    let lines = [&"x".repeat(4 << 20), "(output ends at 4194304 bytes)"];
+    assert!(
+        loud.out == shown(&lines, 0),
+        "{} octets; {}",
+        loud.out.len(),
+        loud.err
+    );
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn an_agent_runs_nothing_unless_it_is_told_to() {
+    let (agent, directory) = (TestAgent::settled().await, Directory::new());
+    let file = directory.0.join("touched");
+    let finished = ask(&agent, &format!("exec -wait=1s touch {}", file.display())).await;
+    finished.is(0, "0 / 0 node(s) completed / acknowledged\n", "");
+    assert!(!file.exists());
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn an_interruption_ends_the_command_on_the_agents() {
+    let (agent, directory) = (willing().await, Directory::new());
+    let script = format!("echo $$ >{}/pid; exec sleep 60", directory.0.display());
+    let mut command = exec(&agent, &["-wait=1s", &script]);
+    let child = command.stderr(Stdio::piped()).spawn().unwrap();
+    eventually(async || !directory.lines("pid").is_empty()).await;
+    signal(child.id().unwrap(), "INT").await;
+    Finished::from(child.wait_with_output().await.unwrap()).is(1, "", "Interrupted\n");
+    let process = Path::new("/proc").join(&directory.lines("pid")[0]);
+    // Without an executable it has ended, though nobody may have reaped it yet.
+    eventually(async || !process.join("exe").exists()).await;
+    nothing_is_left(&agent).await;
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn mistakes_are_refused_before_any_agent_is_asked() {
+    for (arguments, text) in [
+        ("", "Must specify a command to execute"),
+        (
+            "-tag=a true",
+            "Cannot provide tag filter without service filter.",
+        ),
+        (
+            "-shell=false -",
+            "Cannot configure -shell=false when reading from stdin",
+        ),
+        ("-", "The script on stdin is empty"),
+    ] {
+        let line = format!("exec -http-addr=127.0.0.1:9 {arguments}");
+        let arguments: Vec<&str> = line.split_whitespace().collect();
+        herald(&arguments).await.is(1, "", &format!("{text}\n"));
+    }
+}
