@@ -41,3 +41,4 @@ mod rights;
 mod simulation;
 mod support;
 mod telemetry;
+mod watches;
