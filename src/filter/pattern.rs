@@ -32,6 +32,15 @@ impl Pattern {
     pub fn is_match(&self, text: &str) -> bool {
         self.0.is_match(text)
     }
+
+    /// Lists the first match in `text` and its groups; none without a match. An unused group is empty.
+    pub fn groups<'t>(&self, text: &'t str) -> Vec<&'t str> {
+        let captures = self.0.captures(text);
+        let groups = captures.iter().flat_map(regex::Captures::iter);
+        groups
+            .map(|group| group.map_or("", |it| it.as_str()))
+            .collect()
+    }
 }
 
 /// RE2 takes what stands between `\Q` and `\E`, or the end, as it is written; programs in Go quote

@@ -3,7 +3,7 @@
 use crate::metrics::Metrics;
 use crate::types::Status;
 
-use crate::store::Reader;
+use crate::store::{Reader, query};
 
 /// Shows how much the tables hold.
 #[expect(clippy::cast_precision_loss, reason = "figures to be shown")]
@@ -54,4 +54,9 @@ pub fn show(reader: &Reader, metrics: &Metrics) {
     show("session_octets", help, |it| {
         it.state().sessions.octets() as f64
     });
+    show("prepared_queries", "Prepared queries", |it| {
+        it.state().queries.count() as f64
+    });
+    let help = "Prepared queries beyond which new ones are refused";
+    show("prepared_queries_max", help, |_| query::COUNT_MAX as f64);
 }

@@ -12,6 +12,7 @@ mod command;
 pub mod coordinate;
 pub mod figures;
 pub mod kv;
+pub mod query;
 mod reader;
 pub mod session;
 pub mod snapshot;
@@ -47,7 +48,7 @@ pub use self::writer::{Corrupt, Recovery, Writer};
 /// Newest kind of operation that this release can apply. Servers tell it to each other by gossip.
 ///
 /// Kinds count up, and no number is used twice. New tables and new operations take numbers from 16 on.
-pub const KIND_NEWEST: u16 = 19;
+pub const KIND_NEWEST: u16 = 21;
 
 /// All tables at one index. A clone shares the rows.
 #[derive(Clone, Debug, Default)]
@@ -61,6 +62,8 @@ pub struct State {
     pub keys: kv::Keys,
     /// The sessions that hold locks.
     pub sessions: session::Sessions,
+    /// Prepared queries.
+    pub queries: query::Queries,
 }
 
 /// One change of one table.
@@ -81,6 +84,9 @@ pub enum Operation {
     Session(session::Operation),
     /// Reads and changes keys and the catalog, all or nothing.
     Transaction(Vec<txn::Step>),
+    /// Changes a prepared query.
+    #[from]
+    Query(query::Operation),
 }
 
 /// The result of an operation that has one. Servers send it to each other: only append variants.
@@ -104,6 +110,8 @@ pub enum Refusal {
     Session(#[from] session::Refusal),
     /// Steps of a transaction fail.
     Transaction(#[from] txn::Refusal),
+    /// A prepared query cannot be changed.
+    Query(#[from] query::Refusal),
 }
 
 /// The part of the state that a long poll can see.
@@ -134,6 +142,7 @@ impl Operation {
             Self::EndLockDelays(_) => kv::KIND_END_DELAYS,
             Self::Session(_) => session::KIND,
             Self::Transaction(_) => txn::KIND,
+            Self::Query(operation) => operation.kind(),
         }
     }
 
@@ -145,6 +154,7 @@ impl Operation {
             Self::EndLockDelays(delays) => fields.required(delays),
             Self::Session(operation) => fields.required(operation),
             Self::Transaction(steps) => fields.required(steps),
+            Self::Query(operation) => operation.put_fields(fields),
         }
     }
 
@@ -155,6 +165,9 @@ impl Operation {
             kv::KIND_END_DELAYS => fields.required().map(Self::EndLockDelays),
             session::KIND => fields.required().map(Self::Session),
             txn::KIND => fields.required().map(Self::Transaction),
+            query::PUT | query::DELETE => {
+                query::Operation::take_fields(kind, fields).map(Self::Query)
+            }
             _ => catalog::Operation::take_fields(kind, fields).map(Self::Catalog),
         }
     }
@@ -207,9 +220,13 @@ impl State {
             coordinates,
             keys,
             sessions,
+            queries,
         } = self;
         let single = [coordinates as &dyn AnyTable].into_iter();
-        single.chain(keys.tables()).chain(sessions.tables())
+        single
+            .chain(keys.tables())
+            .chain(sessions.tables())
+            .chain(queries.tables())
     }
 
     fn tables_mut(&mut self) -> impl Iterator<Item = &mut dyn AnyTable> {
@@ -219,9 +236,13 @@ impl State {
             coordinates,
             keys,
             sessions,
+            queries,
         } = self;
         let single = [coordinates as &mut dyn AnyTable].into_iter();
-        single.chain(keys.tables_mut()).chain(sessions.tables_mut())
+        single
+            .chain(keys.tables_mut())
+            .chain(sessions.tables_mut())
+            .chain(queries.tables_mut())
     }
 
     /// Gives the table whose rows stand with their nodes in a snapshot.
@@ -264,6 +285,10 @@ impl State {
                 created.map_err(Stop::refused)?;
             }
             Operation::Session(session::Operation::End(id)) => self.end_session(id, at),
+            Operation::Query(operation) => {
+                let applied = self.queries.apply(operation, &self.sessions, at);
+                applied.map_err(Stop::refused)?;
+            }
             Operation::Transaction(steps) => {
                 let results = txn::apply(self, steps, published, changes).map_err(Stop::widen)?;
                 return Ok(Some(Reply::Transaction(results)));
@@ -286,6 +311,7 @@ impl State {
     fn end_session(&mut self, id: SessionId, at: &mut At<'_>) {
         if let Some(session) = self.sessions.remove(id, at) {
             self.keys.free(&session, at);
+            self.queries.end_session(id, at);
         }
     }
 

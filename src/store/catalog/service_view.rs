@@ -28,6 +28,15 @@ pub struct ServiceView {
 }
 
 impl ServiceView {
+    /// Makes a view of these instances alone, which no tag selects from.
+    pub fn untagged(name: ServiceName, instances: Vec<Arc<InstanceView>>) -> Self {
+        Self {
+            name,
+            all: Subset::build(instances.into_iter().map(Ok).collect()),
+            by_tag: OrdMap::new(),
+        }
+    }
+
     /// Instances with this tag (ASCII lower case, dots included); `None` if no registered instance
     /// has it.
     pub fn tagged(&self, folded: &[u8]) -> Option<&Subset> {

@@ -117,6 +117,20 @@ impl NodeView {
 }
 
 impl InstanceView {
+    /// Makes the view of an instance that a prepared query has selected.
+    ///
+    /// Only its weight tells that a check `warns`: the query has decided about health and doubts.
+    ///
+    /// # Errors
+    /// [`Exclusion::Unencodable`].
+    pub fn selected(node: &Node, service: &Service, warns: bool) -> Eligibility {
+        let mut view = instance_view(&Arc::new(NodeView::new(node)), false, service, warns)?;
+        if let Some(view) = Arc::get_mut(&mut view) {
+            view.warning = false;
+        }
+        Ok(view)
+    }
+
     /// Which address records it can give.
     pub fn family(&self) -> Family {
         match (self.v4, self.v6) {
