@@ -100,7 +100,11 @@ mod what_is_not_there {
     async fn a_missing_feature_is_501_with_a_sentence_and_never_a_missing_key() {
         let parts = Parts::start().await;
         for (method, path, text) in [
-            ("POST", "/v1/query", "herald has no prepared queries yet"),
+            (
+                "PUT",
+                "/v1/snapshot",
+                "herald does not hand out snapshots yet",
+            ),
             (
                 "GET",
                 "/v1/config/service-defaults",

@@ -11,8 +11,10 @@ use crate::support::eventually;
 use crate::support::http::{get, put, request};
 use crate::support::parts::Parts;
 
-/// A body that is valid for every write of the replicated state.
+/// A body that is valid for every write of the catalog.
 const BODY: &str = r#"{"Node": "x", "Address": "10.0.0.1", "Coord": {"Vec": [0,0,0,0,0,0,0,0]}}"#;
+/// A valid prepared query.
+const QUERY: &str = r#"{"Name": "q", "Service": {"Service": "web"}}"#;
 
 /// Knows the token `root`, and the token `guest` until it is revoked.
 #[derive(Debug, Default)]
@@ -49,7 +51,11 @@ async fn every_path_refuses_an_unknown_token() {
     for path in paths().iter().map(String::as_str).chain(["/ui/"]) {
         let mut statuses = Vec::new();
         for (method, body) in [("GET", ""), ("PUT", BODY), ("POST", BODY), ("DELETE", "")] {
-            let body = if path == "/v1/txn" { "[]" } else { body };
+            let body = match path {
+                "/v1/txn" => "[]",
+                "/v1/query" | "/v1/query/{tail}" if !body.is_empty() => QUERY,
+                _ => body,
+            };
             statuses.push(request(parts.address, method, path, &[], body).await.status);
         }
         statuses.retain(|status| *status != 405);

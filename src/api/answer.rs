@@ -13,7 +13,7 @@ use crate::store::State;
 use crate::types::Datacenter;
 
 /// Rows that are encoded without a turn: about a millisecond.
-const SMALL_ROWS_MAX: usize = 200;
+pub(super) const SMALL_ROWS_MAX: usize = 200;
 /// Usual size of a row on the agent RPC, in octets.
 pub(super) const ROW_OCTETS: usize = 1_000;
 

@@ -20,6 +20,8 @@ impl Resource {
     pub const NODE: Self = Self("node");
     /// The Raft cluster.
     pub const OPERATOR: Self = Self("operator");
+    /// A prepared query, by name.
+    pub const QUERY: Self = Self("query");
     /// A service, by name.
     pub const SERVICE: Self = Self("service");
     /// The sessions of a node, by its name.

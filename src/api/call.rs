@@ -105,7 +105,7 @@ impl Api {
         let method = M::new(request);
         let forwarded = self.remote().map(|_| encode(request)).unwrap_or_default();
         async move {
-            let (method, role) = (method?, self.route(context)?);
+            let (mut method, role) = (method?, self.route(context)?);
             self.authorize(context, &method.rights())?;
             let (mut source, meta) = match role {
                 Role::Server(server) => {
@@ -128,6 +128,9 @@ impl Api {
             }
             // Ask again: the token may have been revoked during the wait.
             let grants = self.authorize(context, &method.rights())?;
+            if let RowSource::State(state) = &source {
+                method.admit(state, &*grants)?;
+            }
             let datacenter = self.config.datacenter_of(context).clone();
             Ok(Answer {
                 meta,

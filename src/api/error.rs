@@ -55,9 +55,23 @@ pub enum MethodError {
     /// The write was not committed in time; the cause says whether the state may have changed.
     #[error(transparent)]
     Propose(#[from] ProposeError),
+    /// The name or id leads to no prepared query.
+    #[error(transparent)]
+    Query(#[from] QueryMiss),
     /// A forwarded call failed; the cause says whether the state may have changed.
     #[error(transparent)]
     Remote(#[from] RemoteError),
+}
+
+/// The reason why a name or id leads to no prepared query. Agents of Consul match the texts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum QueryMiss {
+    /// No query has it.
+    #[error("Query not found")]
+    NotFound,
+    /// It is the id of a template, which needs a name to fill in.
+    #[error("prepared query templates can only be resolved up by name, not by ID")]
+    TemplateById,
 }
 
 /// A server did not give what it was asked for. The texts are those that clients of the
@@ -97,6 +111,10 @@ impl MethodError {
         let inner = innermost(text);
         if inner == Self::NoPathToDatacenter.to_string() {
             return Self::NoPathToDatacenter;
+        }
+        let mut misses = [QueryMiss::NotFound, QueryMiss::TemplateById].into_iter();
+        if let Some(miss) = misses.find(|miss| inner == miss.to_string()) {
+            return miss.into();
         }
         let has = |words| inner.contains(words);
         // Refusals come first: they quote names, which may hold any words.

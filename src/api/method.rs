@@ -37,6 +37,11 @@ pub(crate) trait Read: Sized + Send + Sync + 'static {
     /// Lists what the read can see: that gives the answer its index, and ends a long poll.
     fn scopes(&self, state: &State) -> Vec<impl Into<Scope>>;
 
+    /// Refuses on a server a read that the state does not allow, such as that of a missing row.
+    fn admit(&mut self, _: &State, _: &dyn Grants) -> Result<(), MethodError> {
+        Ok(())
+    }
+
     /// Estimates the work in rows. Large answers are encoded in turns, on threads of their own.
     fn size(&self, _: &State) -> usize {
         usize::MAX

@@ -36,7 +36,7 @@ pub use self::authorize::{AllowAll, Authorizer, Denial, Grants, Resource, Right}
 pub use self::call::Api;
 pub use self::capacity::{Budget, Capacity, FullError};
 pub use self::config::{Config, Limits};
-pub use self::error::{MethodError, RemoteError};
+pub use self::error::{MethodError, QueryMiss, RemoteError};
 pub use self::event::unsent;
 pub use self::forward::{Excerpt, Servers};
 pub use self::keyring::{KeyQueryOptions, PoolKeys, RELAY_FACTOR_MAX, RelayFactorError, mistakes};

@@ -25,7 +25,7 @@ pub(super) type Method = (
 pub struct Methods {
     pub(super) api: Api,
     pub(super) membership: Membership,
-    turns: Turns,
+    pub(super) turns: Turns,
 }
 
 impl Methods {

@@ -13,10 +13,9 @@ const NO_MESH: &str = "herald has no service mesh";
 const NO_PEERING: &str = "herald has no cluster peering";
 
 /// Paths, each with all below it, and why there is nothing. A new route must remove its line.
-const ABSENT: [(&str, &str); 20] = [
+const ABSENT: [(&str, &str); 19] = [
     ("/v1/acl", NO_ACL),
     ("/v1/agent/token", NO_ACL),
-    ("/v1/query", "herald has no prepared queries yet"),
     ("/v1/snapshot", "herald does not hand out snapshots yet"),
     ("/v1/operator/autopilot", "herald has no autopilot yet"),
     (

@@ -8,7 +8,7 @@ use axum::http::header::{CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use axum::response::{IntoResponse, Response};
 
 use crate::api::turns::TurnError;
-use crate::api::{MethodError, ProposeError, RemoteError};
+use crate::api::{MethodError, ProposeError, QueryMiss, RemoteError};
 
 use super::reply;
 
@@ -138,6 +138,8 @@ impl From<MethodError> for ApiError {
                 Self::bad_request(text)
             }
             MethodError::Denied(_) => Self::new(StatusCode::FORBIDDEN, text),
+            MethodError::Query(QueryMiss::NotFound) => Self::not_found(text),
+            MethodError::Query(QueryMiss::TemplateById) => Self::bad_request(text),
             MethodError::Turn(error) => error.into(),
             MethodError::Full(_) | MethodError::TooMany(_) => {
                 Self::new(StatusCode::TOO_MANY_REQUESTS, text)

@@ -60,6 +60,7 @@ mod kv;
 mod machine_names;
 mod operator;
 mod path;
+mod prepared;
 mod query;
 mod read;
 mod refusals;
@@ -83,6 +84,7 @@ const GROUPS: &[Group] = &[
     (health::routes, None),
     (kv::routes, None),
     (session::routes, None),
+    (prepared::routes, None),
     (status::routes, None),
     (txn::routes, None),
     (agent::routes, Some(Resource::AGENT)),

@@ -13,7 +13,7 @@ use super::reply;
 use crate::api::wire::{
     DatacenterRequest, Map, NodeRequest, QueryOptions, QuerySource, ServiceRequest,
 };
-use crate::api::{Answer, HealthFilter, Lookup, Read, RowIter};
+use crate::api::{Answer, HealthFilter, Lookup, Read, ReadMeta, RowIter};
 use crate::metrics::GaugeGuard;
 use crate::types::{Consistency, Index, RequestContext};
 
@@ -147,12 +147,16 @@ impl Get {
     ) -> Result<Response, ApiError> {
         let meta = answer.meta;
         let response = answer.encode(&self.app.turns, encoder).await;
-        let mut response = response.map_err(ApiError::of_read)??;
+        Ok(self.marked(response.map_err(ApiError::of_read)??, meta))
+    }
+
+    /// Adds the headers of a read.
+    pub(crate) fn marked(&self, mut response: Response, meta: ReadMeta) -> Response {
         reply::mark(response.headers_mut(), meta, self.context.consistency);
         if self.cached {
             reply::mark_cached(response.headers_mut(), meta.last_contact);
         }
-        Ok(response)
+        response
     }
 
     fn selectors(&self) -> Result<ServiceRequest<'_>, ApiError> {

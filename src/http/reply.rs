@@ -29,12 +29,16 @@ pub(crate) fn without_consistency(mut response: Response) -> Response {
 /// Adds the headers of a read: what it saw, and how fresh that was.
 pub(crate) fn mark(headers: &mut HeaderMap, meta: ReadMeta, consistency: Consistency) {
     put(headers, meta.index, meta.known_leader, meta.last_contact);
-    let effective = match consistency {
+    headers.insert(CONSISTENCY, HeaderValue::from_static(level(consistency)));
+}
+
+/// Names a consistency as answers do.
+pub(crate) fn level(consistency: Consistency) -> &'static str {
+    match consistency {
         Consistency::Default => "leader",
         Consistency::Consistent => "consistent",
         Consistency::Stale => "stale",
-    };
-    headers.insert(CONSISTENCY, HeaderValue::from_static(effective));
+    }
 }
 
 /// Adds the index alone, for answers that come from this agent's own memory.

@@ -10,6 +10,7 @@ mod fixture;
 pub(crate) mod health;
 pub(crate) mod internal;
 pub(crate) mod kv;
+pub(crate) mod query;
 mod redact;
 pub(crate) mod register;
 mod select;
@@ -61,6 +62,13 @@ const METHODS: &[Method] = &[
     read::<internal::NodeInfo>(),
     read::<internal::NodeDump>(),
     read::<internal::ServiceDump>(),
+    write::<query::Apply>(),
+    read::<query::List>(),
+    read::<query::Get>(),
+    read::<query::Explain>(),
+    (query::EXECUTE, |methods, call| {
+        Box::pin(query::serve_execute(methods, call))
+    }),
     lookup::<status::Ping>(),
     lookup::<status::Leader>(),
     lookup::<status::Peers>(),

@@ -42,7 +42,7 @@ pub(crate) use self::service::*;
 pub(crate) use self::status::*;
 pub(crate) use self::value::{
     Blob, Decode, DecodeError, Encode, Encoded, Fields, Map, Part, Raw, Text, answer_field,
-    bounded, decode, encode,
+    bounded, decode, decode_answer, encode,
 };
 
 #[cfg(test)]

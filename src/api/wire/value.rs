@@ -94,6 +94,11 @@ pub(crate) fn decode<'a, T: Decode<'a>>(octets: &'a [u8]) -> Result<T, DecodeErr
     T::read(&mut Reader::new(octets))
 }
 
+/// Decodes a server's whole answer.
+pub(crate) fn decode_answer<'a, T: Decode<'a>>(answer: &'a [u8]) -> Result<T, DecodeError> {
+    T::read(&mut answer_reader(answer))
+}
+
 /// Finds a field in a server's answer. A missing field reads as nil.
 pub(crate) fn answer_field<'a>(answer: &'a [u8], field: &str) -> Result<Reader<'a>, DecodeError> {
     let mut reader = answer_reader(answer);

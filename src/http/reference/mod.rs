@@ -60,11 +60,12 @@ fn every_route_is_described_and_nothing_else() {
     // A path with a variable part is routed twice: also without that part.
     for (path, allowed) in routes.filter(|(path, _)| !path.ends_with('/')) {
         let methods = allowed.split(',').filter(|method| *method != "OPTIONS");
+        let path = path.replace("{*", "{");
         served.extend(methods.map(|method| format!("{method} {path}")));
     }
     let described = Operation::all().into_iter().map(|it| {
-        let tail = it.variable.map_or("", |_| "{*tail}");
-        format!("{} {}{tail}", it.method, it.prefix)
+        let tail = it.variable.map_or("", |_| "{tail}");
+        format!("{} {}{tail}{}", it.method, it.prefix, it.suffix)
     });
     let described: BTreeSet<_> = described.collect();
     let odd = served.symmetric_difference(&described).collect_vec();

@@ -28,6 +28,8 @@ pub(super) struct Operation {
     /// The path up to its variable part.
     pub(super) prefix: String,
     pub(super) variable: Option<String>,
+    /// The path behind that part.
+    pub(super) suffix: String,
     /// Names of shared query parameters.
     pub(super) shared: Vec<String>,
     pub(super) summary: String,
@@ -63,7 +65,7 @@ impl Operation {
     /// Gives the path with its variable in braces.
     pub(super) fn path(&self) -> String {
         let variable = self.variable.as_ref().map(|name| format!("{{{name}}}"));
-        self.prefix.clone() + &variable.unwrap_or_default()
+        self.prefix.clone() + &variable.unwrap_or_default() + &self.suffix
     }
 
     fn parse(comment: &str, signature: &str) -> Option<Self> {
@@ -71,11 +73,14 @@ impl Operation {
         let (method, target) = head.split_once(' ').filter(|it| it.1.starts_with("/v1"))?;
         let mut names = target.split(['?', '&']).map(str::to_owned);
         let path = names.next()?;
+        let variable = path.split_once(':').map_or("", |(_, rest)| rest);
+        let (variable, suffix) = variable.split_at(variable.find('/').unwrap_or(variable.len()));
         let (text, errors) = text.split_once("# Errors").unwrap_or((text, ""));
         let mut operation = Self {
             method: method.to_owned(),
             prefix: path.split(':').next()?.to_owned(),
-            variable: path.split_once(':').map(|(_, name)| name.to_owned()),
+            variable: (!variable.is_empty()).then(|| variable.to_owned()),
+            suffix: suffix.to_owned(),
             shared: names.collect(),
             errors: statuses(errors),
             reads_state: signature.contains("get: Get"),

@@ -3,6 +3,7 @@
 use serde_json::{Value as Json, json};
 
 use crate::api::methods::coordinate::{CoordinateUpdate, DatacenterRecord};
+use crate::api::methods::query::PreparedQuery;
 use crate::api::methods::session::SessionRecord;
 use crate::api::methods::txn::TxnReply;
 use crate::api::wire::schema::{Named, Schema as _, list, map, optional, reference};
@@ -22,6 +23,7 @@ pub(super) fn named() -> Named {
         ("CoordinateUpdate", body::<CoordinateUpdate<'_>>()),
         ("DeregisterRequest", body::<DeregisterRequest<'_>>()),
         ("KeyBody", body::<KeyBody>()),
+        ("PreparedQueryBody", body::<PreparedQuery<'_>>()),
         ("RegisterRequest", body::<RegisterRequest<'_>>()),
         ("ServiceBody", body::<ServiceBody>()),
         ("SessionBody", body::<SessionBody>()),
@@ -35,6 +37,7 @@ pub(super) fn named() -> Named {
     wire::CheckServiceNode::schema(&mut named);
     wire::NodeServiceList::schema(&mut named);
     wire::NodeServices::schema(&mut named);
+    PreparedQuery::schema(&mut named);
     wire::ServiceNode::schema(&mut named);
     DatacenterRecord::schema(&mut named);
     SessionRecord::schema(&mut named);

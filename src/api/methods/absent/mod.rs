@@ -7,14 +7,11 @@
 //! | `ACL.GetPolicy` | `ACL not found` |
 //! | the other methods of `ACL` | `ACL support disabled` |
 //! | `ConnectCA.Roots`, `Sign`, `ConfigurationGet`, `ConfigurationSet`, `SignIntermediate` | `Connect must be enabled in order to use this endpoint` |
-//! | `PreparedQuery.Execute`, `ExecuteRemote`, `Explain`, `Get` | `Query not found` |
-//! | other methods of `ConnectCA` and `PreparedQuery` | `rpc: can't find method X.Y` |
+//! | other methods of `ConnectCA` | `rpc: can't find method X.Y` |
 //! | `Intention`, `DiscoveryChain`, `ConfigEntry`, `Operator`, `FederationState`, `AutoEncrypt`, and whatever else | `rpc: can't find service X.Y` |
 //!
 //! Features that are off answer as those of Consul do when they are off, and the stream goes
 //! on; agents then do without them. Methods that cannot be found end their stream, as agents expect.
-//! There are no prepared queries, so that none of them is found; a list of them is refused all the
-//! same, because a long poll of a list that never changes would look like a feature.
 //!
 //! No answer waits for anything.
 
@@ -28,7 +25,7 @@ use crate::rpc::{CallResult, Fault};
 const SHOWN_MAX: usize = 128;
 
 /// Groups without a method in the list that answer as features which are off.
-const GROUPS_OFF: [&str; 2] = ["ConnectCA", "PreparedQuery"];
+const GROUPS_OFF: [&str; 1] = ["ConnectCA"];
 
 /// The answer to a method that is not in the table.
 pub(super) fn answer(method: &str, list: &[Method]) -> CallResult {
@@ -47,7 +44,6 @@ fn fault(method: &str, list: &[Method]) -> Fault {
             "ConnectCA",
             "Roots" | "Sign" | "ConfigurationGet" | "ConfigurationSet" | "SignIntermediate",
         ) => "Connect must be enabled in order to use this endpoint",
-        ("PreparedQuery", "Execute" | "ExecuteRemote" | "Explain" | "Get") => "Query not found",
         (group, _) => {
             let mut groups = list.iter().filter_map(|(name, _)| name.split('.').next());
             let known = GROUPS_OFF.contains(&group) || groups.any(|it| it == group);

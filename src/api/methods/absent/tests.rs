@@ -35,12 +35,8 @@ fn methods_that_cannot_be_found_end_their_stream() {
         ("Status.Nope", "rpc: can't find method Status.Nope"),
         ("Internal.", "rpc: can't find method Internal."),
         (
-            "PreparedQuery.List",
-            "rpc: can't find method PreparedQuery.List",
-        ),
-        (
-            "PreparedQuery.Apply",
-            "rpc: can't find method PreparedQuery.Apply",
+            "PreparedQuery.ExecuteRemote",
+            "rpc: can't find method PreparedQuery.ExecuteRemote",
         ),
         ("ConnectCA.Nope", "rpc: can't find method ConnectCA.Nope"),
         ("status.Ping", "rpc: can't find service status.Ping"),
@@ -70,9 +66,6 @@ fn features_that_are_off_say_so_and_the_stream_goes_on() {
         ("ConnectCA.Roots", connect),
         ("ConnectCA.Sign", connect),
         ("ConnectCA.ConfigurationGet", connect),
-        ("PreparedQuery.Execute", "Query not found"),
-        ("PreparedQuery.Explain", "Query not found"),
-        ("PreparedQuery.Get", "Query not found"),
     ] {
         assert_eq!(
             fault(method, METHODS),

@@ -42,6 +42,10 @@ async fn call(fixture: &Fixture, method: &str, token: &str, more: Value) -> Call
         "Session.Apply" => {
             (request["Op"], request["Session"]) = ("create".into(), json!({"Node": "safe"}));
         }
+        "PreparedQuery.Apply" => {
+            request["Op"] = "create".into();
+            request["Query"] = json!({"Name": "safe", "Service": {"Service": "web"}});
+        }
         "Txn.Apply" | "Txn.Read" => {
             request["Ops"] = json!([{"KV": {"Verb": "get", "DirEnt": {"Key": "safe"}}}]);
         }
