@@ -389,7 +389,7 @@ b.node.consul A | empty non-terminal | NOERROR | names of nodes end in it
 zz.node.consul A | node | NXDOMAIN | no node is named "zz"
 0a000001.addr.consul A | addr | NOERROR | 10.0.0.1
 xyz.addr.consul A | no form | NXDOMAIN | hexadecimal digits
-q.query.consul A | no form | NXDOMAIN | no prepared queries
+q.query.consul A | prepared query | NXDOMAIN | no prepared query or template
 web.connect.consul A | no form | NXDOMAIN | connect
 web.service.consul.consul A | no form | NXDOMAIN | twice
 consul SOA | apex | NOERROR | the zone itself

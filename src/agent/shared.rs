@@ -3,6 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use super::{Layers, StartError, answers, client, elections, servers, streaming};
+use crate::api::turns::Turns;
 use crate::api::{Api, Capacity};
 use crate::config::Config;
 use crate::gossip::membership::Membership;
@@ -49,7 +50,7 @@ pub(super) async fn open_server(
     let (writer, reader) = store::open_server();
     store::figures::show(&reader, metrics);
     let leader = Arc::new(OnceLock::new());
-    let behind = dns::Upstream::Leader(Arc::clone(&leader));
+    let behind = dns::Upstream::Leader(Arc::clone(&leader), Turns::default());
     let memory = (reader.clone(), Arc::clone(&freshness));
     let dns = answers::start(config, memory, behind, metrics, &layers.front).await?;
     let storage = raft::Storage::open(config.raft.clone(), &layers.back).await?;
@@ -77,7 +78,9 @@ pub(super) async fn open(
         let freshness = Arc::new(dns::Freshness::new());
         let tasks = &layers.middle;
         let (api, reader, views) = client::open_api(config, membership, &freshness, metrics, tasks);
-        let behind = views.map_or(dns::Upstream::Nobody, dns::Upstream::Servers);
+        let behind = views.map_or(dns::Upstream::Nobody, |views| {
+            dns::Upstream::Servers(views, Arc::new(api.clone()), Turns::default())
+        });
         let memory = (reader.clone(), Arc::clone(&freshness));
         let dns = answers::start(config, memory, behind, metrics, &layers.front).await?;
         return Ok(StateHandles {

@@ -23,6 +23,7 @@ use super::freshness::Freshness;
 use super::handler::{self, Handler, ReceivedQuery, Reply, Transport};
 use super::message::Message;
 use super::name::Name;
+use super::prepared::{self, QueryQuestion};
 use super::question::{CLASS_ANY, CLASS_IN, HEADER_OCTETS, Packet, Query, QuestionBuffers, decode};
 use super::reminders::Reminders;
 use super::settings::{Home, Settings, Zone};
@@ -116,7 +117,7 @@ impl Responder {
                     name: &self.asked.name,
                     edns,
                     query,
-                    transport: received.transport,
+                    received,
                     octets_max,
                     known,
                 };
@@ -177,7 +178,7 @@ struct Exchange<'a> {
     name: &'a Name,
     edns: Option<&'a Edns>,
     query: Query,
-    transport: Transport,
+    received: &'a ReceivedQuery,
     /// Most octets of the reply.
     octets_max: usize,
     /// The upstream's replies on the slow path; `None` on a worker.
@@ -256,6 +257,11 @@ impl Exchange<'_> {
                 let mut message = self.message(buffer, zone);
                 message.reuse_question(self.name, zone_label);
                 return match self.answer_subject(tools, &mut message, subject) {
+                    Some(verdict) if matches!(subject, Subject::Query { .. }) => {
+                        let edns = self.edns.copied().map(Edns::scoped);
+                        let edns = edns.as_ref();
+                        Exchange { edns, ..*self }.conclude(tools, &mut message, verdict, age)
+                    }
                     Some(verdict) => self.conclude(tools, &mut message, verdict, age),
                     None => Reply::Slow,
                 };
@@ -283,6 +289,16 @@ impl Exchange<'_> {
             Subject::Service { labels, implied } => {
                 return service::answer(&context, tools, message, self.name, labels, implied);
             }
+            Subject::Query { labels } => {
+                let subnet = self.edns.and_then(|edns| edns.subnet?.address());
+                let question = QueryQuestion {
+                    name: self.name,
+                    labels,
+                    client: subnet.unwrap_or(self.received.source.ip()),
+                    known: self.known?,
+                };
+                return prepared::answer(&context, tools, message, &question);
+            }
         };
         Some(verdict)
     }
@@ -308,7 +324,7 @@ impl Exchange<'_> {
     }
 
     fn context(&self) -> Context<'_> {
-        let client = match (self.transport, self.edns) {
+        let client = match (self.received.transport, self.edns) {
             (Transport::Tcp, _) => Client::Tcp,
             (Transport::Udp, None) => Client::Plain,
             (Transport::Udp, Some(edns)) => Client::Edns(edns.size),

@@ -1,21 +1,30 @@
 //! The upstream that the slow path asks when this agent's memory is not enough, and its replies.
 //!
 //! On a server that is how new the memory is: the leader tells. On a client agent it is also names:
-//! memory has those that clients have asked for, and servers tell of the others.
+//! memory has those that clients have asked for, and servers tell of the others. On both it is the
+//! results of prepared queries, which the API selects.
 //!
-//! **Invariant**: an answer is made of memory alone, once everything that it lacked is known.
+//! **Invariant**: an answer is made of memory and these replies, once everything that it lacked is known.
 
+use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
 use tokio::time::{Instant, timeout_at};
 
-use crate::api::{Api, Presence, ViewKey, Views, WantError};
+use crate::api::methods::query::{ExecuteRequest, QueryInstances};
+use crate::api::turns::Turns;
+use crate::api::{Api, MethodError, Presence, ViewKey, Views, WantError};
+use crate::clock;
+use crate::types::{Consistency, RequestContext};
 
 use super::edns::Code;
+use super::settings::Settings;
 
 /// Most things that are asked for one query: names that a name may denote, and those in a chain of
 /// aliases.
 const ASKED_MAX: usize = 16;
+/// Most instances that are taken from a prepared query: no message has room for more records.
+const INSTANCES_MAX: i64 = 4_096;
 
 /// The source of the data that memory lacks.
 #[derive(Clone, Debug, Default)]
@@ -24,9 +33,9 @@ pub enum Upstream {
     #[default]
     Nobody,
     /// The leader, by way of the server's API, once this server takes part in the cluster.
-    Leader(Arc<OnceLock<Api>>),
-    /// Servers, by way of the client agent's views.
-    Servers(Views),
+    Leader(Arc<OnceLock<Api>>, Turns),
+    /// Servers, by way of the client agent's views and its API.
+    Servers(Views, Arc<Api>, Turns),
 }
 
 /// A fact that the upstream must give before a query can be answered.
@@ -41,6 +50,31 @@ pub enum LookupMiss {
         /// Whether it is to be as new as the leader knows it, whatever is in memory.
         fresh: bool,
     },
+    /// The result of a prepared query.
+    Query(Box<QueryCall>),
+}
+
+/// A request to run a prepared query.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct QueryCall {
+    name: String,
+    client: IpAddr,
+    /// This agent's node.
+    agent: String,
+    /// Whether the result is to be as new as the leader's state.
+    fresh: bool,
+}
+
+impl QueryCall {
+    pub(super) fn new(name: String, client: IpAddr, settings: &Settings, fresh: bool) -> Self {
+        let agent = String::from_utf8_lossy(&settings.node_folded).into_owned();
+        Self {
+            name,
+            client: client.to_canonical(),
+            agent,
+            fresh,
+        }
+    }
 }
 
 /// The upstream's replies for one query.
@@ -50,6 +84,10 @@ pub struct UpstreamFacts {
     pub(super) leader: Leader,
     /// Whether there is no upstream to ask for names.
     pub(super) alone: bool,
+    /// Whether the prepared query that the name denotes was run.
+    pub(super) has_run_query: bool,
+    /// Its result; `None` if there is no such query.
+    pub(super) query: Option<QueryInstances>,
 }
 
 /// Whether the leader was asked.
@@ -69,6 +107,7 @@ impl UpstreamFacts {
         Self {
             leader: Leader::Lost,
             alone: true,
+            has_run_query: true,
             ..Self::default()
         }
     }
@@ -84,12 +123,23 @@ impl Upstream {
     ) -> Result<T, Code> {
         let mut known = match self {
             Self::Nobody => UpstreamFacts::alone(),
-            Self::Leader(_) | Self::Servers(_) => UpstreamFacts::default(),
+            Self::Leader(..) | Self::Servers(..) => UpstreamFacts::default(),
         };
         for _ in 0..ASKED_MAX {
             match attempt(&known) {
                 Ok(answer) => return answer.ok_or(Code::NoReachableAuthority),
                 Err(LookupMiss::Freshness) => known.leader = self.catch_up(limit).await,
+                // Half of the time is kept for a stale result.
+                Err(LookupMiss::Query(call)) if call.fresh => {
+                    let now = clock::now();
+                    match self.run(&call, now + (limit - now) / 2).await {
+                        Ok(result) => (known.has_run_query, known.query) = (true, result),
+                        Err(_) => known.leader = Leader::Lost,
+                    }
+                }
+                Err(LookupMiss::Query(call)) => {
+                    (known.has_run_query, known.query) = (true, self.run(&call, limit).await?);
+                }
                 Err(LookupMiss::Name { wanted, fresh }) => {
                     match self.want(wanted.clone(), fresh, limit).await {
                         Ok(presence) => known.names.push((wanted, presence)),
@@ -110,8 +160,43 @@ impl Upstream {
         Err(Code::NoReachableAuthority)
     }
 
+    /// Has a server run a prepared query; `None` if there is no such query.
+    pub(super) async fn run(
+        &self,
+        call: &QueryCall,
+        limit: Instant,
+    ) -> Result<Option<QueryInstances>, Code> {
+        let (api, turns) = match self {
+            Self::Nobody => return Ok(None),
+            Self::Leader(api, turns) => (api.get().ok_or(Code::NotReady)?, turns),
+            Self::Servers(_, api, turns) => (&**api, turns),
+        };
+        let context = RequestContext {
+            consistency: if call.fresh {
+                Consistency::Default
+            } else {
+                Consistency::Stale
+            },
+            ..RequestContext::default()
+        };
+        let mut request = ExecuteRequest {
+            name: call.name.as_str().into(),
+            limit: INSTANCES_MAX,
+            ..ExecuteRequest::default()
+        };
+        request.source.ip = call.client.to_string().into();
+        request.agent.node = call.agent.as_str().into();
+        request.agent.datacenter = api.datacenter().as_str().into();
+        let result = api.execute(&context, &request, turns, |result, _| result.into());
+        match timeout_at(limit, result).await {
+            Ok(Ok(instances)) => Ok(Some(instances)),
+            Ok(Err(MethodError::Query(_))) => Ok(None),
+            Ok(Err(_)) | Err(_) => Err(Code::NotReady),
+        }
+    }
+
     async fn catch_up(&self, limit: Instant) -> Leader {
-        if let Self::Leader(api) = self
+        if let Self::Leader(api, _) = self
             && let Some(api) = api.get()
             && let Ok(Ok(())) = timeout_at(limit, api.catch_up()).await
         {
@@ -121,7 +206,7 @@ impl Upstream {
     }
 
     async fn want(&self, wanted: ViewKey, fresh: bool, limit: Instant) -> Result<Presence, Code> {
-        let Self::Servers(views) = self else {
+        let Self::Servers(views, ..) = self else {
             return Err(Code::NoReachableAuthority);
         };
         let answer = if fresh {

@@ -1,6 +1,8 @@
 //! EDNS (RFC 6891): what the OPT record of a query says, and the extended errors (RFC 8914) that
 //! the one of an answer carries. `encode` writes it.
 
+use std::net::IpAddr;
+
 use crate::types::ShortText;
 
 /// Option code of the client subnet (RFC 7871 §6).
@@ -54,14 +56,26 @@ impl Edns {
         Some(())
     }
 
+    /// Marks the answer as valid for the client's subnet alone (RFC 7871 §7.2.1).
+    pub(super) fn scoped(mut self) -> Self {
+        if let Some(Subnet {
+            data: [_, _, prefix, scope, ..],
+            ..
+        }) = &mut self.subnet
+        {
+            *scope = *prefix;
+        }
+        self
+    }
+
     /// Octets of the answer's OPT record without extended errors.
     pub(super) fn octets(&self) -> usize {
         11 + self.subnet.map_or(0, |subnet| 4 + subnet.octets().len())
     }
 }
 
-/// The client subnet option's data as it goes back: the scope is 0, since no answer depends on
-/// where the client is (RFC 7871 §7.2.1).
+/// The client subnet option's data as it goes back: the scope is 0, since only the answers of
+/// prepared queries depend on where the client is (RFC 7871 §7.2.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Subnet {
     data: [u8; SUBNET_OCTETS_MAX],
@@ -94,6 +108,15 @@ impl Subnet {
             data,
             length: option.len(),
         })
+    }
+
+    /// Gives the first address of the subnet; `None` if the client withholds it.
+    pub(super) fn address(&self) -> Option<IpAddr> {
+        match self.data {
+            [_, _, 0, ..] => None,
+            [_, 1, _, _, a, b, c, d, ..] => Some([a, b, c, d].into()),
+            [_, _, _, _, octets @ ..] => Some(octets.into()),
+        }
     }
 
     /// The option's data.
@@ -159,6 +182,15 @@ mod tests {
             let read = edns(b"\0\x08\0\x07\0\x01\x18\x10\x0a\x01\x02").unwrap();
             assert_eq!(read.subnet.unwrap().octets(), b"\0\x01\x18\0\x0a\x01\x02");
             assert_eq!(read.octets(), 11 + 4 + 7);
+        }
+
+        #[test]
+        fn a_scoped_subnet_has_its_address_and_its_prefix_as_scope() {
+            let read = edns(b"\0\x08\0\x07\0\x01\x18\0\x0a\x01\x02").unwrap();
+            let subnet = read.scoped().subnet.unwrap();
+            assert_eq!(subnet.octets(), b"\0\x01\x18\x18\x0a\x01\x02");
+            assert_eq!(subnet.address(), Some([10, 1, 2, 0].into()));
+            assert_eq!(Subnet::read(b"\0\x01\0\0").unwrap().address(), None);
         }
 
         #[test]

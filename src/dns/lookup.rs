@@ -6,10 +6,10 @@
 use std::net::IpAddr;
 use std::ops::Range;
 
-use crate::store::catalog::index::{Eligible, Family, InstanceView, ServiceView, Subset};
+use crate::store::catalog::index::{Eligible, InstanceView, ServiceView, Subset};
 use crate::types::ServiceName;
 
-use super::encode::rtype;
+use super::doubted;
 use super::name::{self, Name};
 use super::select::{Kind, Selection, Spans};
 use super::subject;
@@ -89,6 +89,8 @@ pub(super) struct Pool<'v> {
     subset: &'v Subset,
     eligible: &'v Eligible,
     tags: Option<Tags<'v>>,
+    /// Positions in the order of a prepared query; `None` shuffles.
+    order: Option<&'v [usize]>,
 }
 
 impl<'v> Pool<'v> {
@@ -98,8 +100,9 @@ impl<'v> Pool<'v> {
         let eligible = subset.undoubted();
         Self {
             subset,
-            eligible: eligible.unwrap_or_else(|| choose_trusted(context, subset, tags)),
+            eligible: eligible.unwrap_or_else(|| doubted::choose_trusted(context, subset, tags)),
             tags,
+            order: None,
         }
     }
 
@@ -115,6 +118,9 @@ impl<'v> Pool<'v> {
         let Tools {
             scratch, random, ..
         } = tools;
+        if let Some(order) = self.order {
+            return Selection::in_order(self.eligible, kind, order, scratch, random);
+        }
         if let Some(tags) = self.tags {
             scratch.list(self.eligible, &spans, |view| tags.are_on(view));
         }
@@ -190,35 +196,6 @@ impl<'v> Pool<'v> {
     }
 }
 
-/// Chooses the group to answer from: doubted instances count only if no other has a record of the type
-/// that is asked.
-#[cold]
-#[inline(never)]
-fn choose_trusted<'v>(
-    context: &Context<'_>,
-    subset: &'v Subset,
-    tags: Option<Tags<'_>>,
-) -> &'v Eligible {
-    let only_passing = context.settings.only_passing;
-    let counts = |view: &InstanceView| {
-        !(only_passing && view.warning) && tags.is_none_or(|tags| tags.are_on(view))
-    };
-    // A host name is answered only if no instance has an address.
-    let answers = |group: &Eligible| match context.qtype {
-        rtype::A | rtype::AAAA => {
-            let fits = |view: &InstanceView| match context.qtype {
-                rtype::A => view.v4.is_some(),
-                _ => view.v6.is_some(),
-            };
-            let has_address = |view: &InstanceView| view.family() != Family::Host;
-            group.has(|view| counts(view) && fits(view))
-                || group.has(counts) && !group.has(|view| counts(view) && has_address(view))
-        }
-        _ => group.has(counts),
-    };
-    subset.eligible_to(answers)
-}
-
 /// A service that was found, and which of its instances a name denotes.
 #[derive(Clone, Copy)]
 pub(super) struct ServiceMatch<'v> {
@@ -231,7 +208,27 @@ pub(super) struct ServiceMatch<'v> {
     form: Form<'v>,
 }
 
-impl ServiceMatch<'_> {
+impl<'v> ServiceMatch<'v> {
+    /// Takes all instances of `view`, in the order of these positions.
+    pub(super) fn in_order(
+        context: &Context<'_>,
+        view: &'v ServiceView,
+        order: &'v [usize],
+        ttl: u32,
+    ) -> Self {
+        let (order, tags) = (Some(order), TagLabels::One(b""));
+        Self {
+            view,
+            pool: Pool {
+                order,
+                ..Pool::new(context, &view.all, None)
+            },
+            ttl,
+            below: None,
+            form: Form { service: b"", tags },
+        }
+    }
+
     /// Counts the instances by the reason for which each is not answered.
     pub(super) fn reasons(&self, tools: &Tools) -> Reasons {
         match self.pool.tags {

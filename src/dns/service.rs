@@ -45,7 +45,7 @@ pub(super) fn answer(
 
 /// Writes the records of a service that has eligible instances. Whether any was left out for want of
 /// room.
-fn put_found(
+pub(super) fn put_found(
     context: &Context<'_>,
     tools: &mut Tools,
     message: &mut Message<'_>,

@@ -32,6 +32,11 @@ pub(super) enum Subject {
         /// The keyword was left out, as in `_web._tcp.consul`: only SRV records are there.
         implied: bool,
     },
+    /// `<name or id>.query` and `_<name>._<protocol>.query`: a prepared query.
+    Query {
+        /// Labels before the keyword.
+        labels: usize,
+    },
 }
 
 /// Words that say what the labels before them mean.
@@ -75,10 +80,9 @@ impl Subject {
                 Place::Unknown => Self::Missing,
                 _ if keyword == Keyword::Unbuilt => Self::Missing,
                 Place::Here | Place::Unreachable if labels == 0 => Self::Empty,
-                // Prepared queries are not built: none has a name yet.
-                _ if keyword == Keyword::Query => Self::Missing,
                 Place::Unreachable => Self::Unreachable,
                 Place::Here if keyword == Keyword::Node => Self::Node { labels },
+                Place::Here if keyword == Keyword::Query => Self::Query { labels },
                 Place::Here => Self::Service {
                     labels,
                     implied: false,
@@ -91,7 +95,9 @@ impl Subject {
     /// known.
     pub(super) fn needs_catalog(&self) -> bool {
         match self {
-            Self::NameServer | Self::Node { .. } | Self::Service { .. } => true,
+            Self::NameServer | Self::Node { .. } | Self::Service { .. } | Self::Query { .. } => {
+                true
+            }
             Self::Apex | Self::Empty | Self::Missing | Self::Unreachable | Self::Address(_) => {
                 false
             }
@@ -106,8 +112,6 @@ pub(super) enum Flaw {
     Datacenter,
     /// `connect`, `ingress` and `virtual` do not exist here.
     Unbuilt,
-    /// There are no prepared queries.
-    Query,
     /// The label before `addr` is no address.
     Address,
     /// The zone stands in the name twice.
@@ -129,7 +133,6 @@ impl Flaw {
             _ if matches!(place(name, first, zone_label, settings), Place::Unknown) => {
                 Self::Datacenter
             }
-            Keyword::Query => Self::Query,
             _ => Self::Unbuilt,
         }
     }
@@ -233,6 +236,10 @@ mod tests {
         assert_eq!(subject("node.service.consul"), service(1, false));
         assert_eq!(subject("service.node.consul"), Subject::Node { labels: 1 });
         assert_eq!(subject("a.b.node.dc1.consul"), Subject::Node { labels: 2 });
+        assert_eq!(
+            subject("_q._tcp.query.dc1.consul"),
+            Subject::Query { labels: 2 }
+        );
     }
 
     #[test]
@@ -277,8 +284,6 @@ mod tests {
             "web.connect.consul",
             "web.ingress.consul",
             "web.virtual.consul",
-            "q.query.consul",
-            "_q._tcp.query.consul",
             "consul.consul",
             "web.service.consul.consul",
         ] {
@@ -301,7 +306,7 @@ mod tests {
             ("web.service.dc9.consul", Flaw::Datacenter),
             ("_web._tcp.dc9.consul", Flaw::Datacenter),
             ("web.connect.consul", Flaw::Unbuilt),
-            ("q.query.consul", Flaw::Query),
+            ("q.query.dc9.consul", Flaw::Datacenter),
             ("xyz.addr.consul", Flaw::Address),
             ("consul.consul", Flaw::Doubled),
             ("web.service.consul.consul", Flaw::Doubled),

@@ -24,9 +24,9 @@ use super::{ClientAnswer, Question, Records};
 /// Octets that most clients with EDNS offer room for.
 const EDNS_OCTETS: u16 = 1232;
 /// Where the question comes from, which bounds the answers over UDP.
-const ASKER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+pub(super) const ASKER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 /// Longest wait for the upstream.
-const ASK: Duration = Duration::from_secs(1);
+pub(super) const ASK: Duration = Duration::from_secs(1);
 /// The client whose records are shown.
 const SHOWN: usize = 1;
 

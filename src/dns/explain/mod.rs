@@ -153,7 +153,8 @@ impl Explainer {
         let mut tools = Tools::new(sources.catalog.clone(), sources.unencodable.clone(), None);
         let state = sources.catalog.state();
         let loaded = sources.freshness.is_loaded().then_some(&*state.catalog);
-        let rule = rule::find(&context, &mut tools, loaded, &name);
+        let mut rule = rule::find(&context, &mut tools, loaded, &name);
+        rule::run_query(&mut rule, &settings, &self.help.behind).await;
         let instances = rule.service.as_ref().and_then(|denoted| {
             let asked = instances::ServiceQuestion {
                 denoted,

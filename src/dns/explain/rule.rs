@@ -2,17 +2,21 @@
 
 use itertools::Itertools;
 
+use crate::clock;
 use crate::store::catalog::Catalog;
 use crate::store::catalog::state::AddressOwner;
 use crate::types::NodeName;
 
+use super::super::behind::{QueryCall, Upstream};
 use super::super::encode::rtype;
 use super::super::lookup::{self, Absence};
 use super::super::name::{DottedName, Name};
+use super::super::prepared;
 use super::super::reverse::{self, Reverse};
 use super::super::settings::{Home, Settings, Zone};
 use super::super::subject::{Flaw, Subject};
 use super::super::tools::{Context, Tools};
+use super::answers::{ASK, ASKER};
 use super::{Ttl, cut};
 
 /// The meaning of a name that needs the catalog, while none is loaded.
@@ -25,6 +29,8 @@ pub(super) struct Rule {
     pub(super) meaning: String,
     pub(super) service: Option<NamedService>,
     pub(super) node: Option<String>,
+    /// The name of a prepared query, which [`run_query`] has yet to explain.
+    pub(super) query: Option<String>,
     pub(super) ttl: Option<Ttl>,
     pub(super) notes: Vec<String>,
 }
@@ -138,10 +144,46 @@ fn below_zone(
         (Subject::Service { labels, implied }, Some(state)) => {
             service_name(context, tools, state, name, labels, implied)
         }
+        (Subject::Query { labels }, Some(_)) => Rule {
+            query: prepared::query_name(name, labels),
+            ..Rule::new("prepared query", "no prepared query can have this name")
+                .with_negative_ttl(settings)
+        },
+        (Subject::Query { .. }, None) => Rule::new("prepared query", NOT_LOADED),
         (Subject::NameServer, None) => Rule::new("name server", NOT_LOADED),
         (Subject::Node { .. }, None) => Rule::new("node", NOT_LOADED),
         (Subject::Service { .. }, None) => Rule::new("service", NOT_LOADED),
     }
+}
+
+/// Completes the rule for the name of a prepared query, by running the query.
+pub(super) async fn run_query(rule: &mut Rule, settings: &Settings, behind: &Upstream) {
+    let Some(name) = rule.query.take() else {
+        return;
+    };
+    let call = QueryCall::new(name.clone(), ASKER.ip(), settings, false);
+    rule.meaning = match behind.run(&call, clock::now() + ASK).await {
+        Err(_) => format!("no server runs the prepared query {name:?}"),
+        Ok(None) => format!("no prepared query or template has the name {name:?}"),
+        Ok(Some(selected)) => {
+            let service = selected.service.as_ref().map_or("", |name| name.as_str());
+            rule.ttl = Some(match selected.ttl {
+                Some(_) => Ttl {
+                    seconds: prepared::ttl(settings, &selected),
+                    source: "DNS.TTL of the query".to_owned(),
+                },
+                None => service_ttl(settings, service.to_ascii_lowercase().as_bytes()),
+            });
+            rule.notes.push(format!(
+                "/v1/query/{name}/explain shows the conditions of the query"
+            ));
+            let count = selected.views.len();
+            format!(
+                "{} that the query {name:?} selects: {count}",
+                instances_of(service, &[])
+            )
+        }
+    };
 }
 
 fn complaint(flaw: Flaw, settings: &Settings) -> String {
@@ -151,7 +193,6 @@ fn complaint(flaw: Flaw, settings: &Settings) -> String {
             format!("what stands before the zone is no known datacenter; this one is {here}")
         }
         Flaw::Unbuilt => "names with connect, ingress or virtual do not exist here".to_owned(),
-        Flaw::Query => "there are no prepared queries".to_owned(),
         Flaw::Address => {
             "before addr, 8 or 32 hexadecimal digits are needed and nothing else".to_owned()
         }

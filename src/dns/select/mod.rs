@@ -171,6 +171,8 @@ enum Order {
     Many,
     /// Many draws with equal records: all runs, shuffled by their lengths.
     Runs,
+    /// No shuffle: the listed positions, one after the other.
+    Given,
 }
 
 /// A choice being drawn. Yields positions among the eligible with their instances.
@@ -232,7 +234,7 @@ impl<'v, 't> Selection<'v, 't> {
             left: total,
         };
         match order {
-            Order::Few => {}
+            Order::Few | Order::Given => {}
             Order::Listed => {
                 selection.scratch.undrawn.clear();
                 selection.scratch.undrawn.extend(0..total);
@@ -241,6 +243,29 @@ impl<'v, 't> Selection<'v, 't> {
             Order::Runs => selection.shuffle_runs(),
         }
         selection
+    }
+
+    /// Makes a choice that keeps the order of `positions`.
+    #[cold]
+    pub(super) fn in_order(
+        eligible: &'v Eligible,
+        kind: Kind,
+        positions: &[usize],
+        scratch: &'t mut Scratch,
+        random: &'t mut Random,
+    ) -> Self {
+        let fits = |at: &usize| {
+            eligible
+                .instances()
+                .get(*at)
+                .is_some_and(|it| kind.fits(it))
+        };
+        scratch.listed = positions.iter().copied().filter(fits).collect();
+        scratch.seen_many.clear();
+        Self {
+            order: Order::Given,
+            ..Self::new(eligible, kind, Spans::default(), true, 0, scratch, random)
+        }
     }
 
     /// Whether there is anything to draw.
@@ -274,6 +299,10 @@ impl<'v, 't> Selection<'v, 't> {
                 Some(self.scratch.undrawn.swap_remove(place))
             }
             Order::Many => Some(self.draw_many()),
+            Order::Given => {
+                self.left -= 1;
+                Some(self.total - self.left - 1)
+            }
             Order::Runs => {
                 self.left -= 1;
                 self.scratch.runs.get(self.left).map(|(_, start)| *start)

@@ -12,7 +12,7 @@ use super::name::{NAME_OCTETS_MAX, Name, count_labels, wire_from_text};
 use super::options::{Options, SettingsError, Soa};
 
 /// Longest TTL, in seconds (RFC 2181 §8).
-const TTL_SECONDS_MAX: u64 = 0x7fff_ffff;
+pub(super) const TTL_SECONDS_MAX: u64 = 0x7fff_ffff;
 /// Smallest UDP payload that anyone must accept, in octets (RFC 1035 §4.2.1, RFC 6891 §6.2.3).
 pub(super) const UDP_OCTETS_MIN: u16 = 512;
 /// Largest reply herald sends in one datagram, in octets.

@@ -120,11 +120,20 @@ fn forms_that_are_not_built_do_not_exist() {
         "web.connect.consul",
         "web.ingress.consul",
         "web.virtual.consul",
-        "web.query.consul",
-        "web.query.dc1.consul",
+        "web.query.dc9.consul",
     ] {
         assert!(world.ask(&ask(name, "A")).is_nxdomain(), "{name}");
     }
+}
+
+#[test]
+fn a_worker_leaves_prepared_queries_to_the_slow_path() {
+    let (mut world, query) = (web(), ask("web.query.consul", "A").octets());
+    assert_eq!(
+        world.raw(&query, crate::dns::Transport::Udp),
+        Err(Reply::Slow)
+    );
+    assert!(world.ask_alone(&query).is_nxdomain());
 }
 
 #[test]

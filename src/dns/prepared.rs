@@ -1,0 +1,103 @@
+//! Names of prepared queries: the slow path has a server run the query, and answers in its order.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use super::behind::{LookupMiss, QueryCall, UpstreamFacts};
+use super::compress::NameParts;
+use super::encode::Rcode;
+use super::lookup::ServiceMatch;
+use super::message::Message;
+use super::name::{DottedName, Name};
+use super::settings::{Settings, TTL_SECONDS_MAX};
+use super::tools::{Context, Memory, Tools, Verdict};
+use super::{service, zone};
+use crate::api::methods::query::QueryInstances;
+use crate::store::catalog::index::ServiceView;
+
+/// A question for a prepared query.
+pub(super) struct QueryQuestion<'a> {
+    pub(super) name: &'a Name,
+    /// Labels before the keyword.
+    pub(super) labels: usize,
+    /// The address that `_ip` stands for.
+    pub(super) client: IpAddr,
+    pub(super) known: &'a UpstreamFacts,
+}
+
+/// Answers the name of a query. `None`, with nothing written, until the upstream has run the query.
+#[cold]
+#[inline(never)]
+pub(super) fn answer(
+    context: &Context<'_>,
+    tools: &mut Tools,
+    message: &mut Message<'_>,
+    question: &QueryQuestion<'_>,
+) -> Option<Verdict> {
+    let QueryQuestion {
+        name,
+        labels,
+        client,
+        known,
+    } = *question;
+    if !known.has_run_query
+        && let Some(name) = query_name(name, labels)
+    {
+        let fresh = tools.memory == Memory::Outdated;
+        tools.lack = Some(LookupMiss::Query(Box::new(QueryCall::new(
+            name,
+            client,
+            context.settings,
+            fresh,
+        ))));
+        return None;
+    }
+    let selected = known.query.as_ref().filter(|it| !it.views.is_empty());
+    let Some((selected, service)) = selected.and_then(|it| Some((it, it.service.clone()?))) else {
+        // `_tcp.query` stands above names that may exist (RFC 8020).
+        let is_parent = labels == 1 && name.label(0).starts_with(b"_");
+        let rcode = if is_parent {
+            Rcode::NoError
+        } else {
+            Rcode::NxDomain
+        };
+        return Some(zone::deny(
+            message,
+            rcode,
+            NameParts::end_of_question(name, labels),
+        ));
+    };
+    // A view sorts its instances by address, so the query's order is a list of positions.
+    let view = ServiceView::untagged(service, selected.views.clone());
+    let sorted = view.all.eligible(false).instances().iter();
+    let positions: HashMap<_, _> = sorted.map(Arc::as_ptr).zip(0..).collect();
+    let order = selected
+        .views
+        .iter()
+        .filter_map(|it| positions.get(&Arc::as_ptr(it)).copied());
+    let order: Vec<_> = order.collect();
+    let found = ServiceMatch::in_order(context, &view, &order, ttl(context.settings, selected));
+    let truncated = service::put_found(context, tools, message, &found, false);
+    Some(zone::conclude(context, message, name, labels, truncated))
+}
+
+/// Reads the name of a query: the labels joined with dots, or the first of `_name._protocol` (RFC 2782).
+pub(super) fn query_name(name: &Name, labels: usize) -> Option<String> {
+    let mut dotted = DottedName::default();
+    let joined = str::from_utf8(dotted.join(name.wire(0, labels))?).ok()?;
+    let rfc2782 = joined
+        .strip_prefix('_')
+        .and_then(|rest| rest.rsplit_once("._"));
+    let rfc2782 = rfc2782.filter(|(_, protocol)| !protocol.contains('.'));
+    Some(rfc2782.map_or(joined, |(query, _)| query).to_owned())
+}
+
+/// Gives the TTL of a query's records in seconds: its own, else that of its service.
+pub(super) fn ttl(settings: &Settings, selected: &QueryInstances) -> u32 {
+    match (selected.ttl, &selected.service) {
+        (Some(ttl), _) => ttl.as_secs().min(TTL_SECONDS_MAX).try_into().unwrap_or(0),
+        (None, Some(service)) => settings.service_ttl(&service.folded()),
+        (None, None) => 0,
+    }
+}
