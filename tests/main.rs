@@ -34,6 +34,7 @@ mod local_disk;
 mod members;
 mod names;
 mod python;
+mod queries;
 mod real_dns_clients;
 mod recorded;
 mod replays;

@@ -7,6 +7,7 @@
 mod departures;
 mod errors;
 mod keys;
+mod queries;
 mod quiet;
 mod reads;
 mod registration;

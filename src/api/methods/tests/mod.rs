@@ -1,6 +1,7 @@
 //! All methods on recorded calls, and on octets that are none.
 
 mod later;
+mod queries;
 mod random;
 mod recordings;
 mod replay;

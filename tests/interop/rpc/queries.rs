@@ -1,0 +1,62 @@
+//! Prepared queries through the agent's HTTP API and its DNS.
+
+use serde_json::{Value, json};
+
+use super::{pair, resolves};
+use crate::support::http::request;
+
+#[tokio::test]
+async fn an_agent_keeps_and_runs_prepared_queries() {
+    let Some(pair) = pair(131).await else {
+        return;
+    };
+    for (tag, address) in [("a", "10.1.0.1"), ("b", "10.1.0.2")] {
+        pair.register(json!({"ID": tag, "Name": "web", "Tags": [tag], "Address": address}))
+            .await;
+    }
+    let send = async |method, path: &str, body: &Value| {
+        let reply = request(pair.agent.http(), method, path, &[], &body.to_string()).await;
+        assert_eq!(reply.status, 200, "{method} {path}: {}", reply.text());
+        reply
+    };
+    let mut query = json!({
+        "Name": "web-", "Template": {"Type": "name_prefix_match"}, "DNS": {"TTL": "9s"},
+        "Service": {"Service": "web", "Tags": ["${name.suffix}"], "Near": "_agent"},
+    });
+    let id = send("POST", "/v1/query", &query).await.json()["ID"].take();
+    let path = format!("/v1/query/{}", id.as_str().unwrap());
+    resolves(&pair.agent, "web-a.query.consul A", &["10.1.0.1"]).await;
+    resolves(&pair.agent, "web-c.query.consul A", &[]).await;
+    pair.resolves("web-b.query.consul A", &["10.1.0.2"]).await;
+    assert_eq!(
+        pair.agent.ask("web-a.query.consul A").await.message.answers[0].ttl,
+        9
+    );
+    for (path, at, expected) in [
+        ("/v1/query", "/0/ID", &id),
+        (&path, "/0/Service/Tags", &query["Service"]["Tags"]),
+        (
+            "/v1/query/web-b/explain",
+            "/Query/Service/Tags",
+            &json!(["b"]),
+        ),
+        (
+            "/v1/query/web-b/execute",
+            "/Nodes/0/Service/ID",
+            &json!("b"),
+        ),
+        ("/v1/query/web-c/execute", "/Nodes", &json!([])),
+    ] {
+        assert_eq!(
+            pair.agent.get(path).await.json().pointer(at),
+            Some(expected),
+            "{path}"
+        );
+    }
+    query["Service"]["Tags"] = json!(["!${name.suffix}"]);
+    send("PUT", &path, &query).await;
+    resolves(&pair.agent, "web-a.query.consul A", &["10.1.0.2"]).await;
+    send("DELETE", &path, &Value::Null).await;
+    assert_eq!(pair.agent.get(&path).await.status, 404);
+    resolves(&pair.agent, "web-a.query.consul A", &[]).await;
+}
