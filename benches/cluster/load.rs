@@ -18,6 +18,9 @@
 //!
 //! `restart SERVICES HERALD` kills a server with a hundred instances of each, and starts it again.
 //!
+//! `keys ROUNDS SECONDS KEYS HERALD [CONSUL]` writes, reads, lists and waits for keys, and stores a
+//! hundred times as many.
+//!
 //! `disk` says which file system this is on. HERALD and CONSUL are programs; the servers are started
 //! by this program and end with it.
 
@@ -30,7 +33,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use disk::Place;
 use servers::Kind;
 
@@ -42,12 +45,26 @@ mod deaths;
 mod disk;
 mod figures;
 mod idle;
+mod keys;
 mod kills;
 mod registrations;
 mod restart;
 mod servers;
 mod storm;
 mod visible;
+
+const USAGE: &str = "\
+usage: cluster_load registrations ROUNDS SECONDS HERALD [CONSUL]
+       cluster_load visible SAMPLES HERALD [CONSUL]
+       cluster_load kills KILLS HERALD [CONSUL]
+       cluster_load deaths DEATHS HERALD [CONSUL]
+       cluster_load idle ROUNDS SECONDS AGENTS HERALD [CONSUL]
+       cluster_load storm ROUNDS AGENTS HERALD [CONSUL]
+       cluster_load clients ROUNDS SECONDS LOAD HERALD
+       cluster_load restart SERVICES HERALD
+       cluster_load keys ROUNDS SECONDS KEYS HERALD [CONSUL]
+       cluster_load disk
+";
 
 fn main() -> Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -118,18 +135,17 @@ async fn carry_out(arguments: &[&str], place: &Place) -> Result<()> {
             let services = services.parse().context("SERVICES")?;
             restart::measure(services, herald, place).await
         }
+        ["keys", rounds, seconds, keys, programs @ ..] if !programs.is_empty() => {
+            let size = keys::Size {
+                rounds: rounds.parse().context("ROUNDS")?,
+                time: Duration::try_from_secs_f64(seconds.parse().context("SECONDS")?)?,
+                keys: keys.parse().context("KEYS")?,
+            };
+            ensure!(size.keys >= 64, "KEYS must fill a transaction of 64");
+            keys::measure(size, &beside(programs), place).await
+        }
         ["disk"] => figures::say(&place.describe()),
-        _ => figures::say(
-            "usage: cluster_load registrations ROUNDS SECONDS HERALD [CONSUL]\n       \
-             cluster_load visible SAMPLES HERALD [CONSUL]\n       \
-             cluster_load kills KILLS HERALD [CONSUL]\n       \
-             cluster_load deaths DEATHS HERALD [CONSUL]\n       \
-             cluster_load idle ROUNDS SECONDS AGENTS HERALD [CONSUL]\n       \
-             cluster_load storm ROUNDS AGENTS HERALD [CONSUL]\n       \
-             cluster_load clients ROUNDS SECONDS LOAD HERALD\n       \
-             cluster_load restart SERVICES HERALD\n       \
-             cluster_load disk\n",
-        ),
+        _ => figures::say(USAGE),
     }
 }
 

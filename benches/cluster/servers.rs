@@ -292,14 +292,19 @@ impl Cluster {
     /// Starts three servers that wait for each other, and waits until they have a leader. `group`
     /// keeps them apart from other clusters of this run.
     pub(crate) async fn start(kind: &Kind<'_>, group: u8, place: &Place) -> Result<Self> {
+        Self::of(3, kind, group, place).await
+    }
+
+    /// Starts a cluster of any number of servers, as [`Self::start`] does.
+    pub(crate) async fn of(servers: u8, kind: &Kind<'_>, group: u8, place: &Place) -> Result<Self> {
         let mut cluster = Self {
             title: kind.title,
             servers: Vec::new(),
         };
-        for number in 1..=3 {
-            let mut flags = vec!["-server".to_owned(), "-bootstrap-expect=3".to_owned()];
+        for number in 1..=servers {
+            let mut flags = vec!["-server".to_owned(), format!("-bootstrap-expect={servers}")];
             flags.push("-retry-interval=1s".to_owned());
-            let others = (1..=3).filter(|other| *other != number);
+            let others = (1..=servers).filter(|other| *other != number);
             flags.extend(others.map(|other| format!("-retry-join={}", Self::ip(group, other))));
             let (name, ip) = (format!("s{number}"), Self::ip(group, number));
             let server = Server::spawn(kind, name, ip, place, &flags)?;
@@ -351,7 +356,7 @@ impl Cluster {
         self.servers.iter().filter(|server| server.runs())
     }
 
-    /// Waits until all that run agree on a leader among them and on three voters; its place.
+    /// Waits until all that run agree on a leader among them and on all as voters; its place.
     pub(crate) async fn leader(&self) -> Result<usize> {
         let begin = monotonic();
         while begin.elapsed() < PATIENCE {
@@ -369,6 +374,13 @@ impl Cluster {
             );
         }
         bail!("{} has no leader within {PATIENCE:?}", self.title)
+    }
+
+    /// Waits as [`Self::leader`] does, and returns the leader and the server after it.
+    pub(crate) async fn leader_and_follower(&self) -> Result<(&Server, &Server)> {
+        let place = self.leader().await?;
+        let next = (place + 1) % self.servers.len();
+        Ok((&self.servers[place], &self.servers[next]))
     }
 
     async fn agreed(&self) -> Option<usize> {
