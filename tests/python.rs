@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::process::Command;
 
 use crate::support::agent::TestAgent;
+use crate::support::directory::Directory;
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/peers/consul_client.py");
 
@@ -31,7 +32,9 @@ async fn drive(name: &str) {
     let Some(path) = installed(name) else {
         return;
     };
-    let agent = TestAgent::settled().await;
+    let directory = Directory::new();
+    directory.write("test.json", r#"{"encrypt": "AAAAAAAAAAAAAAAAAAAAAA=="}"#);
+    let agent = TestAgent::reading(&directory).await;
     let address = agent.http_address();
     let run = Command::new("python3")
         .args([
@@ -50,7 +53,7 @@ async fn drive(name: &str) {
         String::from_utf8_lossy(&output.stderr),
     );
     assert!(output.status.success(), "{out}{error}");
-    assert_eq!(out, "9 groups passed\n");
+    assert_eq!(out, "17 groups passed\n");
     agent.stop().await;
 }
 

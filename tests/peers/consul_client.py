@@ -1,9 +1,12 @@
 """Drives an agent through python-consul or py-consul, whichever PYTHONPATH leads to.
 
 Usage: consul_client.py HOST PORT. Ends with status 0 and a line "N groups passed" if each call of
-the groups that herald offers gave what the client's users rely on.
+the client gave what its users rely on. Only the calls of ABSENT may be left out. The agent must
+be new and have a gossip key; it leaves at the end.
 """
 
+import base64
+import inspect
 import sys
 import threading
 import time
@@ -13,6 +16,56 @@ import consul
 HOST, PORT = sys.argv[1], int(sys.argv[2])
 c = consul.Consul(host=HOST, port=PORT)
 NODE = c.agent.self()["Config"]["NodeName"]
+IS_PY_CONSUL = hasattr(c.agent, "leave")
+
+# The features that herald does not have, and how the names of their calls begin.
+ABSENT = {
+    "access control": ("acl.", "agent.token."),
+    "service mesh": ("agent.connect.", "catalog.connect", "catalog.gateway_services", "config.",
+                     "connect.", "discovery_chain.", "health.connect", "health.ingress"),
+    "snapshots": ("snapshot.",),
+    "autopilot": ("operator.autopilot_", "operator.update_autopilot_"),
+    "handing over the lead": ("operator.raft_transfer_leader",),
+    "usage": ("operator.usage",),
+}
+uncalled = set()
+
+
+def track(part, prefix=""):
+    """Puts each public call below `part` into `uncalled`, until it is called."""
+    def tracked(name, call):
+        uncalled.add(name)
+        return lambda *arguments, **named: uncalled.discard(name) or call(*arguments, **named)
+
+    for name, member in inspect.getmembers(part):
+        if name.startswith("_") or member is c or member is c.http:
+            continue
+        if inspect.ismethod(member):
+            # The client's own methods only prepare requests.
+            if part is not c:
+                setattr(part, name, tracked(prefix + name, member))
+        elif type(member).__module__.startswith("consul."):
+            track(member, prefix + name + ".")
+
+
+def eventually(probe):
+    deadline = time.monotonic() + 30
+    while not (found := probe()):
+        assert time.monotonic() < deadline, inspect.getsource(probe)
+        time.sleep(0.02)
+    return found
+
+
+def woken_by(change, read):
+    """Returns what a blocking read gets when `change` is called during its wait."""
+    index, _ = read()
+    changing = threading.Timer(0.1, change)
+    changing.start()
+    start = time.monotonic()
+    woken, found = read(index=index, wait="50s")
+    changing.join()
+    assert time.monotonic() - start < 40 and woken != index, (woken, index)
+    return found
 
 
 def raises(error, call, *arguments, **named):
@@ -29,6 +82,7 @@ def instances(name, **named):
 
 
 def agent():
+    eventually(lambda: instances("consul", passing=True) and c.health.node(NODE)[1])
     me = c.agent.self()
     assert me["Config"]["Datacenter"] == "dc1", me["Config"]
     assert me["Member"]["Name"] == NODE
@@ -42,6 +96,8 @@ def status():
     host, port = leader.rsplit(":", 1)
     assert host and int(port) > 0, leader
     assert c.status.peers() == [leader]
+    [server] = c.operator.raft_config()["Servers"]
+    assert (server["Node"], server["Address"], server["Leader"]) == (NODE, leader, True), server
 
 
 def service():
@@ -156,8 +212,149 @@ def rename_and_deregister():
     assert instances("api") == []
 
 
+def value(key):
+    _, entry = c.kv.get(key)
+    return entry and entry["Value"]
+
+
+def keys():
+    index, entry = c.kv.get("app/a b")
+    assert entry is None and int(index) > 0
+    assert c.kv.put("app/a b", b"\x00\xff", flags=2**64 - 1) is True
+    index, entry = c.kv.get("app/a b")
+    assert (entry["Value"], entry["Flags"]) == (b"\x00\xff", 2**64 - 1), entry
+    assert entry["ModifyIndex"] == int(index)
+    assert c.kv.put("app/a b", "late", cas=0) is False
+    assert c.kv.put("app/a b", "new", cas=index) is True
+    assert c.kv.delete("app/a b", cas=index) is False
+    assert c.kv.put("app/db/host", None, cas=0) is True
+    _, tree = c.kv.get("app/", recurse=True, consistency="consistent")
+    assert [(it["Key"], it["Value"]) for it in tree] == [("app/a b", b"new"), ("app/db/host", None)]
+    assert c.kv.get("app/", keys=True, separator="/")[1] == ["app/a b", "app/db/"]
+
+    def read(**named):
+        return c.kv.get("app/later", **named)
+
+    assert woken_by(lambda: c.kv.put("app/later", "here"), read)["Value"] == b"here"
+    assert woken_by(lambda: c.kv.delete("app/later"), read) is None
+    assert c.kv.delete("app/", recurse=True) is True
+    assert c.kv.get("app/", recurse=True)[1] is None
+
+
+def sessions():
+    first = c.session.create(name="first", lock_delay=0, ttl=60)
+    second = c.session.create(checks=[], lock_delay=0, behavior="delete")
+    _, shown = c.session.info(first)
+    assert (shown["Name"], shown["Node"], shown["TTL"]) == ("first", NODE, "60s"), shown
+    for _, listed in c.session.list(), c.session.node(NODE):
+        assert [session["ID"] for session in listed] == sorted([first, second])
+    assert c.session.renew(first)["ID"] == first
+
+    assert c.kv.put("lock", "1", acquire=first) is True
+    assert c.kv.put("lock", "2", acquire=second) is False
+    assert c.kv.put("lock", "2", release=second) is False
+    assert c.kv.put("lock", "free", release=first) is True
+    assert c.kv.put("lock", "1", acquire=first) is True
+    freed = woken_by(lambda: c.session.destroy(first), lambda **named: c.kv.get("lock", **named))
+    assert "Session" not in freed and (freed["Value"], freed["LockIndex"]) == (b"1", 2), freed
+    assert c.session.info(first)[1] is None
+    raises(consul.NotFound, c.session.renew, first)
+    raises(consul.ConsulException, c.kv.put, "lock", "1", acquire=first)
+
+    assert c.kv.put("lock", "2", acquire=second) is True
+    assert woken_by(lambda: c.session.destroy(second), c.session.list) == []
+    assert value("lock") is None
+
+
+def transactions():
+    def step(verb, key, text=b"", **more):
+        return {"KV": {"Verb": verb, "Key": key, "Value": base64.b64encode(text).decode(), **more}}
+
+    done = c.txn.put([step("set", "t/a", b"1"), step("cas", "t/b", b"2", Index=0), step("get", "t/a")])
+    assert [result["KV"]["Value"] for result in done["Results"]] == [None, None, "MQ=="], done
+    failing = [step("delete", "t/a"), step("check-not-exists", "t/b")]
+    raises(consul.ConsulException, c.txn.put, failing)
+    assert (value("t/a"), value("t/b")) == (b"1", b"2")
+
+
+def events():
+    fired = c.event.fire("deploy", "v1")
+    [listed] = eventually(lambda: c.event.list("deploy")[1])
+    assert (listed["ID"], listed["Payload"]) == (fired["ID"], b"v1"), listed
+    c.event.fire("deploy", "for others", node="^nobody$")
+    # python-consul raises a TypeError when this call has `wait`.
+    both = woken_by(lambda: c.event.fire("deploy", "v2", node=NODE),
+                    lambda index=None, wait=None: c.event.list("deploy", index=index))
+    assert [event["Payload"] for event in both] == [b"v1", b"v2"]
+
+
+def queries():
+    def found(name, **named):
+        return sorted(row["Service"]["ID"] for row in c.query.execute(name, **named)["Nodes"])
+
+    for tag in "primary", "replica":
+        assert c.catalog.register("away", "10.9.9.9", service={"Service": "db", "ID": tag, "Tags": [tag]})
+    # These clients make a template of each query.
+    query = c.query.create("db", name="db-", tags=["${name.suffix}"], ttl="5s")["ID"]
+    [stored] = c.query.get(query)
+    assert (stored["Name"], stored["DNS"]["TTL"]) == ("db-", "5s"), stored
+    assert c.query.list() == [stored]
+    assert c.query.explain("db-replica")["Query"]["Service"]["Tags"] == ["replica"]
+    assert found("db-primary") == ["primary"]
+    assert c.query.update(query, "db", name="db-")
+    assert found("db-primary") == ["primary", "replica"]
+    assert len(found("db-", limit=1, near="_agent")) == 1
+    assert c.query.delete(query)
+    assert c.query.list() == []
+
+
+def coordinates():
+    [datacenter] = c.coordinate.datacenters()
+    assert datacenter["Datacenter"] == "dc1", datacenter
+    assert {row["Node"] for row in c.coordinate.nodes()[1]} <= {NODE}
+    if IS_PY_CONSUL:
+        place = {"Vec": [0.5] * 8, "Error": 1.5, "Adjustment": 0, "Height": 0.25}
+        assert c.coordinate.update("away", place)
+        eventually(lambda: [row for row in c.coordinate.nodes()[1] if row["Node"] == "away"])
+        assert c.coordinate.node("away")[1][0]["Coord"] == place
+
+
+def operation():
+    if not IS_PY_CONSUL:
+        return
+    assert c.agent.service.register("cache", port=6379, meta={"version": "7"})
+    assert c.agent.service_definition("cache")["Meta"] == {"version": "7"}
+    assert "Gauges" in c.agent.metrics()
+    # This call returns when the log ends, so only a refusal can be seen.
+    raises(consul.ConsulException, c.agent.monitor, "loud")
+    raises(consul.ConsulException, c.operator.raft_remove_peer, address="10.9.9.9:8300")
+
+    [old] = c.operator.keyring_list()[0]["Keys"]
+    new = base64.b64encode(bytes(range(32))).decode()
+    assert c.operator.keyring_install(new) and c.operator.keyring_use(new)
+    assert c.operator.keyring_remove(old)
+    assert all(pool["Keys"] == {new: 1} for pool in c.operator.keyring_list())
+    assert c.agent.reload()
+
+
+def membership():
+    address = "%(Addr)s:%(Port)d" % c.agent.self()["Member"]
+    if not IS_PY_CONSUL:
+        # python-consul sends these as GET, which Consul refuses too.
+        raises(consul.base.ClientError, c.agent.join, address)
+        raises(consul.base.ClientError, c.agent.force_leave, NODE)
+        return
+    assert c.agent.join(address)
+    assert c.agent.force_leave(NODE)
+    assert c.agent.leave()
+
+
 GROUPS = [agent, status, service, ttl, checks, blocking, maintenance, catalog,
-          rename_and_deregister]
+          rename_and_deregister, keys, sessions, transactions, events, queries, coordinates,
+          operation, membership]
+track(c)
 for group in GROUPS:
     group()
+left_out = sorted(name for name in uncalled if not name.startswith(sum(ABSENT.values(), ())))
+assert not left_out, left_out
 print("%d groups passed" % len(GROUPS))
