@@ -273,6 +273,9 @@ impl Raft {
     /// # Errors
     /// [`FreshError`].
     pub async fn fresh(&self, consistency: Consistency) -> Result<Index, FreshError> {
+        if let Some(index) = self.node.fresh_at_once(consistency).await {
+            return Ok(index);
+        }
         let node = Arc::clone(&self.node);
         let fresh = async move { node.fresh(consistency).await };
         let fresh = self.node.on_thread(fresh).await;

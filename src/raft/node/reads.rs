@@ -102,6 +102,18 @@ impl Core {
 }
 
 impl Node {
+    /// Joins one round under this server's own lease, without a task or a timer: most reads are such.
+    /// Gives `None` where the read must wait or try again.
+    pub(in crate::raft) async fn fresh_at_once(&self, consistency: Consistency) -> Option<Index> {
+        if consistency != Consistency::Default || !self.core.status.borrow().leads() {
+            return None;
+        }
+        let (caller, answer) = oneshot::channel();
+        self.reads.leased.try_send(caller).ok()?;
+        let index = answer.await.ok()?.ok()?;
+        (index <= *self.core.applied.borrow()).then_some(index)
+    }
+
     /// See [`super::super::Raft::fresh`].
     pub(in crate::raft) async fn fresh(
         &self,
