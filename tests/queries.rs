@@ -449,3 +449,19 @@ async fn a_client_agent_without_servers_does_not_call_a_query_missing() {
     );
     client.stop().await;
 }
+
+#[tokio::test]
+async fn one_address_creates_no_more_queries_than_its_limit() {
+    let agent = TestAgent::with(r#"{"limits": {"client_queries_max": 1}}"#).await;
+    let create = async |name| {
+        let body = json!({"Name": name, "Service": {"Service": "web"}}).to_string();
+        crate::keys::said(agent.http_address(), "POST query", &body).await
+    };
+    assert!(create("first").await.starts_with("200 "));
+    let refused = create("second").await;
+    assert!(
+        refused.starts_with("429 ") && refused.contains("client_queries_max"),
+        "{refused}"
+    );
+    agent.stop().await;
+}

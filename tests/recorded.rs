@@ -2,7 +2,7 @@
 //!
 //! In those files a line that begins with `> ` is a request, and the next line is its answer. Indexes
 //! and loopback addresses are masked. `HERALD_RECORD=BINARY` runs another build and records its
-//! answers; the present ones are those of def13aa.
+//! answers; the present ones are those of def13aa, but for keys and the newest kind of command.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -128,6 +128,8 @@ async fn ask_http(agent: &Server, path: &str) -> String {
         .map(|(name, value)| format!("{name}={value}").to_lowercase())
         .collect();
     headers.retain(|header| !header.starts_with("date=") && !header.starts_with("content-length="));
+    // This header is younger than the recordings.
+    headers.retain(|header| header != "x-consul-default-acl-policy=allow");
     headers.sort();
     let body = if reply.status == 200 && VOLATILE.iter().any(|part| path.contains(part)) {
         format!(

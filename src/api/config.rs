@@ -44,10 +44,13 @@ keys! {
                 .shown_as("SessionTTLMin", time),
         /// Most sessions of one node, which is the agent that a client asks unless it names another.
         node_sessions_max: usize = 10_000 => integer("limits.node_sessions_max", 1..=1_000_000),
+        /// Most prepared queries that one address may have created, of the 10,000 of a datacenter.
+        /// Behind a client agent the address is that of the agent.
+        client_queries_max: usize = 5_000 => integer("limits.client_queries_max", 1..=10_000),
     }
 }
 
-/// Longest time to live of a session.
+/// Longest time to live of a session, and its longest lock-delay.
 pub(super) const SESSION_TTL_MAX: Duration = Duration::from_secs(24 * 3_600);
 
 impl Config {

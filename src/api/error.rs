@@ -85,7 +85,7 @@ pub enum RemoteError {
     /// What was asked for is wrong. Nothing changed; the same is refused again.
     #[error("{0}")]
     Refused(String),
-    /// The catalog has no room for a new entry. Nothing changed.
+    /// A table has no room for a new entry. Nothing changed.
     #[error("{0}")]
     Full(String),
     /// The node belongs to another agent that is alive. Nothing changed.
@@ -144,7 +144,7 @@ impl MethodError {
         matches!(self, Self::Denied(_) | Self::Remote(RemoteError::Denied(_)))
     }
 
-    /// Whether the catalog has no room for a new entry.
+    /// Whether a table has no room for a new entry.
     pub fn is_full(&self) -> bool {
         matches!(self, Self::Full(_) | Self::Remote(RemoteError::Full(_)))
     }

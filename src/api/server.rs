@@ -11,7 +11,7 @@ use rand::RngExt;
 
 use super::capacity::Capacity;
 use super::config::Config;
-use super::error::MethodError;
+use super::error::{MethodError, RemoteError};
 use super::forward::Remote;
 use super::wire::QueryMeta;
 use crate::clock;
@@ -169,7 +169,11 @@ impl Server {
             ..context.clone()
         };
         let answer = others.read_at(leader, &context, method, &request()).await;
-        answer.map(Some)
+        answer.map(Some).map_err(|error| match error {
+            // The status must not depend on which server was asked.
+            MethodError::Remote(RemoteError::Full(text)) => MethodError::TooMany(text),
+            error => error,
+        })
     }
 
     /// Waits until this server's state is as fresh as `consistency` demands.

@@ -13,7 +13,9 @@ use super::extract::{ApiBody, Octets, read_body};
 use super::routes::Routes;
 use super::{json, reply};
 use crate::api::methods::kv::validate_size;
-use crate::api::methods::txn::{Apply, ReadOnly, TxnOperation, TxnReply, TxnRequest};
+use crate::api::methods::txn::{
+    Apply, ReadOnly, TxnOperation, TxnReply, TxnRequest, without_results,
+};
 use crate::api::wire::Encoded;
 use crate::api::{MethodError, Write as _};
 use crate::document::{self, Dialect, Entry, Fields, Node, Problem, Value};
@@ -96,7 +98,9 @@ async fn transact(
     if reply.0.len() <= QUICK_OCTETS_MAX {
         return respond(&reply, writes);
     }
-    app.turns.run(move || respond(&reply, writes)).await?
+    // A client must not take a missing turn for a reason to repeat the transaction.
+    let responded = app.turns.run(move || respond(&reply, writes)).await;
+    responded.map_err(|error| without_results(writes, &error.to_string()))?
 }
 
 /// The answer to a transaction of reads, which says how fresh it is.

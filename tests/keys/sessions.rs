@@ -85,6 +85,8 @@ async fn a_bad_session_is_refused() {
         (json!({"LockDelay": "-1s"}), "400 Request decode failed"),
         (json!({"LockDelay": -1}), "400 Request decode failed"),
         (json!({"Behavior": "x"}), "400 Invalid Behavior setting 'x'"),
+        (json!({"LockDelay": "25h"}), "400 Invalid LockDelay"),
+        (json!({"Name": "n".repeat(1_025)}), "400 Invalid session"),
         (json!({"Node": ""}), "400 Must provide Node"),
         (json!({"Node": "x"}), "400 Missing node registration"),
         (
@@ -169,7 +171,7 @@ async fn a_lock_delay_begins_when_a_check_ends_the_holder_and_maintenance_ends_n
     send(at, "PUT agent/service/deregister/web", "").await;
     let freed = send(at, &format!("GET kv/k?index={}", held.index()), "").await;
     assert_eq!(freed.json()[0]["Session"], Value::Null);
-    let refused = send(at, &format!("PUT kv/k?acquire={next}"), "").await;
+    let refused = send(at, &format!("PUT kv//k?acquire={next}"), "").await;
     assert_eq!(refused.json(), false);
     assert!(
         refused

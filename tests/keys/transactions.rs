@@ -141,3 +141,18 @@ async fn a_transaction_has_bounds() {
         assert!(found.starts_with(expected), "{expected}: {found:.200}");
     }
 }
+
+#[tokio::test]
+async fn entries_of_the_catalog_count_towards_the_bound_of_results() {
+    let parts = Parts::start().await;
+    let check = json!({"Node": "x", "CheckID": "c", "Output": "o".repeat(500_000)});
+    let set = json!({"Check": {"Verb": "set", "Check": check}});
+    assert_eq!(
+        transact(parts.address, &[on_node("set", 0), set])
+            .await
+            .status,
+        200
+    );
+    let reply = transact(parts.address, &vec![on_check("get"); 128]).await;
+    assert!(reply.status == 500 && reply.text().contains("its results cannot be given"));
+}

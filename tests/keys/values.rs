@@ -41,6 +41,7 @@ async fn keys_are_read_in_every_form() {
     );
     let raw = send(at, "GET kv/d?raw", "").await;
     assert_eq!(raw.header("Content-Security-Policy"), Some("sandbox"));
+    assert_eq!(raw.header("X-Consul-Default-Acl-Policy"), Some("allow"));
     assert!(send(at, "GET kv/x", "").await.index() >= 1);
 
     send(at, "PUT kv/e?flags=18446744073709551615", "").await;
@@ -98,6 +99,7 @@ async fn a_bad_write_is_refused_and_changes_nothing() {
         ("DELETE kv/", "400 Missing key name"),
         ("DELETE kv/?recurse=false", "400 Missing key name"),
         ("DELETE kv//?recurse", "400 Invalid prefix"),
+        ("DELETE kv/app//?recurse", "400 Invalid prefix"),
         (
             "DELETE kv/k?recurse&cas=1",
             "400 Conflicting flags: cas=1&recurse=",

@@ -46,6 +46,8 @@ pub struct Query {
     pub session: Option<SessionId>,
     /// The whole definition, as the agent RPC encodes it.
     pub definition: Arc<[u8]>,
+    /// The address that created it, against whose limit it counts. An update keeps it.
+    pub creator: Arc<str>,
 }
 
 /// A query with the index that created it.
@@ -152,10 +154,14 @@ impl Queries {
                 return Err(Refusal::Full(limit));
             }
             Operation::Create(query, _) => (query, at.index),
-            Operation::Update(query) => match existing(&query.id)? {
-                (old, _) if old == query => return Ok(()),
-                (_, create_index) => (query, create_index),
-            },
+            Operation::Update(mut query) => {
+                let (old, create_index) = existing(&query.id)?;
+                query.creator = Arc::clone(&old.creator);
+                if old == query {
+                    return Ok(());
+                }
+                (query, create_index)
+            }
             Operation::Delete(id) => return existing(&id).map(|_| self.remove(&id, at)),
         };
         self.validate(&query, sessions)?;
@@ -253,6 +259,7 @@ record!(Query, "octets after the last field of a prepared query" {
     name: field,
     is_template: field,
     session: field,
+    creator: field,
 });
 
 #[cfg(test)]

@@ -18,8 +18,10 @@ pub(crate) enum KeyError {
     Length(usize),
     #[error("Invalid key {0}: it must be UTF-8, without NUL and U+FFFD")]
     Character(String),
-    #[error("Invalid prefix {0}: it would stand for all keys, which only the empty prefix may")]
-    Root(String),
+    #[error(
+        "Invalid prefix {0}: its last segment is empty, . or .., so it would name a wider tree"
+    )]
+    Wider(String),
 }
 
 /// Gives the key that `text` names.
@@ -41,17 +43,19 @@ pub(super) fn key(text: &str) -> Result<Cow<'_, str>, KeyError> {
     }
 }
 
-/// Gives the prefix of a tree that is to be deleted. A slip such as `$UNSET/` must not empty the store.
+/// Gives the prefix of a tree that is to be deleted. A slip such as `app/$UNSET/` must not delete `app/`.
 pub(super) fn tree(text: &str) -> Result<Cow<'_, str>, KeyError> {
-    let prefix = clean(text);
-    if prefix.is_empty() && !text.is_empty() {
-        return Err(KeyError::Root(cut(text)));
+    let last = text
+        .strip_suffix('/')
+        .and_then(|rest| rest.rsplit('/').next());
+    if matches!(last, Some("" | "." | "..")) {
+        return Err(KeyError::Wider(cut(text)));
     }
-    Ok(prefix)
+    Ok(clean(text))
 }
 
 /// Cleans the segments before the last slash. The rest may be the beginning of any name.
-pub(super) fn clean(text: &str) -> Cow<'_, str> {
+pub(in crate::api) fn clean(text: &str) -> Cow<'_, str> {
     let Some((segments, last)) = text.rsplit_once('/') else {
         return text.into();
     };
@@ -94,11 +98,11 @@ mod tests {
     }
 
     #[test]
-    fn only_the_empty_prefix_deletes_all_keys() {
+    fn cleaning_does_not_widen_a_deletion() {
         assert_eq!(tree("").unwrap(), "");
         assert_eq!(tree("a//..").unwrap(), "a/..");
-        for text in ["/", "//", "a/../", "./"] {
-            assert!(matches!(tree(text), Err(KeyError::Root(_))), "{text}");
+        for text in ["/", "//", "a//", "p/a/../", "./"] {
+            assert!(matches!(tree(text), Err(KeyError::Wider(_))), "{text}");
         }
     }
 }

@@ -1,6 +1,6 @@
 //! `KVS`: keys, their values and their locks.
 
-mod key;
+pub(super) mod key;
 
 use std::sync::Arc;
 use std::time::Duration;

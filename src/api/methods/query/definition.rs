@@ -130,6 +130,7 @@ impl<'a> PreparedQuery<'a> {
             name: self.name.into(),
             session,
             definition: definition.into(),
+            creator: "".into(),
         })
     }
 

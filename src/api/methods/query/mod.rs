@@ -134,6 +134,25 @@ impl Write for Apply {
     ) -> Result<String, MethodError> {
         if let Operation::Create(query, _) = &mut self.0 {
             query.id = uuid::Uuid::new_v4().to_string().into();
+            query.creator = context
+                .source
+                .map(|ip| ip.to_string().into())
+                .unwrap_or_default();
+            let (state, limit) = (
+                server.reader.state(),
+                server.config.limits.client_queries_max,
+            );
+            let own = state
+                .queries
+                .all()
+                .filter(|row| row.value.0.creator == query.creator);
+            if own.count() >= limit {
+                return Err(MethodError::TooMany(format!(
+                    "failed inserting query: {} has created {limit} prepared queries, which is the limit \
+                     (limits.client_queries_max)",
+                    query.creator
+                )));
+            }
         }
         let id = self.id().to_owned();
         match server.commit(context, vec![self.0]).await {

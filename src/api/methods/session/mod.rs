@@ -10,7 +10,7 @@ pub(crate) use self::record::{
     ApplyRequest, RenewReply, ServiceCheck, SessionRecord, SessionRequest,
 };
 pub(super) use self::timers::start;
-use super::kv::KeyRequest;
+use super::kv::{KeyRequest, key};
 use crate::api::config::SESSION_TTL_MAX;
 use crate::api::method::{Read, Row, Write};
 use crate::api::server::{ReadMeta, Server};
@@ -24,7 +24,7 @@ use crate::types::{Datacenter, NodeName, RequestContext, duration};
 const LOCK_DELAY_USUAL_MAX: Duration = Duration::from_secs(60);
 /// Longest wait for the leader's timers, which only adorn an answer.
 const TIME_LEFT_WAIT: Duration = Duration::from_secs(1);
-/// Longest wait of a follower for a renewal. A client must have time left to try again.
+/// Longest wait of a follower for the leader's answer to a renewal; then it asks once more.
 const RENEW_WAIT: Duration = Duration::from_secs(2);
 
 impl Row for SessionRecord<'_> {
@@ -67,7 +67,10 @@ impl Write for Apply {
     fn rights<'a>(&'a self, state: &'a State) -> Vec<Right<'a>> {
         match &self.operation {
             Some(Operation::Create(new)) => vec![Resource::SESSION.write(new.node.as_str())],
-            Some(Operation::End(id)) => rights_on(Some(*id), state),
+            // The leader may have a session that this server lacks, of any node.
+            Some(Operation::End(id)) => {
+                vec![right_on(*id, state).unwrap_or(Resource::SESSION.write(""))]
+            }
             None => Vec::new(),
         }
     }
@@ -104,16 +107,15 @@ fn admit(session: &Session, state: &State, limits: Limits) -> Result<(), MethodE
     }
     if session.lock_delay > LOCK_DELAY_USUAL_MAX {
         let delay = duration::format(session.lock_delay);
-        tracing::warn!(%node, "a session has a lock-delay of {delay}: nobody can shorten that");
+        tracing::warn!(%node, "a session has a lock-delay of {delay}: its keys stay unlockable for so long after its end");
     }
     Ok(())
 }
 
-/// Lists the right to change a session. If this server does not have it yet, its node is not known.
-fn rights_on(id: Option<SessionId>, state: &State) -> Vec<Right<'_>> {
-    let row = id.and_then(|id| state.sessions.find(id));
-    let right = row.map(|row| Resource::SESSION.write(row.value.node.as_str()));
-    right.into_iter().collect()
+/// Gives the right to change a session, if this server has the session.
+fn right_on(id: SessionId, state: &State) -> Option<Right<'_>> {
+    let row = state.sessions.find(id)?;
+    Some(Resource::SESSION.write(row.value.node.as_str()))
 }
 
 /// Starts the time of a session again, in the leader's memory alone. The reply is a [`RenewReply`].
@@ -135,7 +137,7 @@ impl Write for Renew {
     }
 
     fn rights<'a>(&'a self, state: &'a State) -> Vec<Right<'a>> {
-        rights_on(self.0, state)
+        Vec::from_iter(self.0.and_then(|id| right_on(id, state)))
     }
 
     async fn run(self, server: &Server, context: &RequestContext) -> Result<Encoded, MethodError> {
@@ -180,7 +182,7 @@ impl Write for TimeLeft {
     type Reply = Encoded;
 
     fn new(request: KeyRequest<'_>) -> Result<Self, MethodError> {
-        Ok(Self(request.key.into()))
+        Ok(Self(key::clean(&request.key).into()))
     }
 
     fn request(&self) -> Vec<u8> {
@@ -231,7 +233,10 @@ impl Api {
             self.other_servers()
                 .is_none_or(|it| !it.asks_consul())
                 .then_some(())?;
-            let reply = self.write(context, TimeLeft(key.to_owned())).await.ok()?;
+            let reply = self
+                .write(context, TimeLeft(key::clean(key).into()))
+                .await
+                .ok()?;
             let Map::<u64>(left) = reply.decode().ok()?;
             let tenths = |nanoseconds: u64| nanoseconds.div_ceil(100_000_000).max(1);
             let rounded = |(name, left): (Text<'_>, _)| {

@@ -2,12 +2,18 @@
 
 use std::time::Duration;
 
+use itertools::Itertools as _;
+
 use crate::api::MethodError;
+use crate::api::config::SESSION_TTL_MAX;
 use crate::api::wire::{QueryMeta, QueryOptions, Text, filled, nanoseconds, record};
 use crate::store::Row;
 use crate::store::session::{Behavior, Session, SessionId};
 use crate::types::CheckId;
 use crate::types::duration::{self, Span};
+
+/// Longest text of a session, in octets: the sessions of one node must not fill the memory of all.
+const TEXT_OCTETS_MAX: usize = 1_024;
 
 record! {
     /// A session; `LockDelay` is in nanoseconds.
@@ -114,15 +120,27 @@ impl<'a> SessionRecord<'a> {
                 (text.parse()).map_err(|_| invalid(format!("Invalid Behavior setting '{text}'")))?
             }
         };
-        let lock_delay = u64::try_from(self.lock_delay);
-        let lock_delay =
-            lock_delay.map_err(|_| MethodError::invalid("Invalid LockDelay: it is negative"))?;
+        if self.name.len().max(self.ttl.len()) > TEXT_OCTETS_MAX {
+            return Err(invalid(format!(
+                "Invalid session: Name and TTL may have at most {TEXT_OCTETS_MAX} octets"
+            )));
+        }
+        // No request can end a lock-delay, so a slip must not make a key unlockable for years.
+        let lock_delay = u64::try_from(self.lock_delay)
+            .ok()
+            .map(Duration::from_nanos);
+        let Some(lock_delay) = lock_delay.filter(|delay| *delay <= SESSION_TTL_MAX) else {
+            let most = duration::format(SESSION_TTL_MAX);
+            return Err(invalid(format!(
+                "Invalid LockDelay: it must be from 0s to {most}"
+            )));
+        };
         let services = self.service_checks.iter().flatten();
         Ok(Session {
             id: SessionId::random(),
             node: self.node.parse().map_err(MethodError::invalid)?,
             name: (*self.name).into(),
-            lock_delay: Duration::from_nanos(lock_delay),
+            lock_delay,
             behavior,
             ttl: (ttl(&self.ttl)?, (*self.ttl).into()),
             checks: check_ids(self.checks.iter().flatten())?,
@@ -144,6 +162,8 @@ fn ttl(text: &str) -> Result<Duration, MethodError> {
 }
 
 fn check_ids<'a>(texts: impl Iterator<Item = &'a Text<'a>>) -> Result<Vec<CheckId>, MethodError> {
-    let ids = texts.map(|text| text.parse().map_err(MethodError::invalid));
+    let ids = texts
+        .unique()
+        .map(|text| text.parse().map_err(MethodError::invalid));
     ids.collect()
 }

@@ -7,11 +7,12 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use itertools::Itertools as _;
 use prometheus_client::metrics::counter::Counter;
 use tokio::time::Instant;
 
-use crate::api::Api;
 use crate::api::server::Server;
+use crate::api::{Api, MethodError};
 use crate::clock;
 use crate::metrics::Metrics;
 use crate::store::kv::LockDelays;
@@ -79,8 +80,8 @@ impl Timers {
         runs
     }
 
-    /// Keeps a timer for each session and lock-delay; gives the ends that are due, and the next deadline.
-    fn follow(&mut self, state: &State) -> (Vec<Operation>, Option<Instant>) {
+    /// Keeps a timer for each session and lock-delay; gives the commands that are due, and the next deadline.
+    fn follow(&mut self, state: &State) -> (Vec<Vec<Operation>>, Option<Instant>) {
         let (now, before) = (clock::now(), std::mem::take(&mut self.deadlines));
         let mut is_due = |timer: Timer| {
             let deadline = before.get(&timer).copied().unwrap_or(now + timer.1);
@@ -89,17 +90,18 @@ impl Timers {
         };
         let sessions = state.sessions.all();
         let sessions = sessions.filter(|row| of_session(row).is_some_and(&mut is_due));
+        let sessions = sessions.map(|row| session::Operation::End(row.value.id).into());
         let mut ends: Vec<_> = sessions
-            .map(|row| session::Operation::End(row.value.id).into())
+            .collect::<Vec<_>>()
+            .chunks(ENDS_MAX)
+            .map(<[_]>::to_vec)
             .collect();
         let delays = state.keys.delays.list("");
         let delays = delays.filter(|(_, row)| is_due(of_delay(row)));
-        let mut delays: Vec<_> = delays
-            .map(|(key, row)| (Arc::from(key), row.modify_index))
-            .collect();
-        ends.truncate(ENDS_MAX);
-        delays.truncate(ENDS_MAX);
-        ends.extend((!delays.is_empty()).then_some(Operation::EndLockDelays(delays)));
+        let delays = delays.map(|(key, row)| (Arc::from(key), row.modify_index));
+        for chunk in &delays.chunks(ENDS_MAX) {
+            ends.push(vec![Operation::EndLockDelays(chunk.collect())]);
+        }
         (ends, self.deadlines.values().min().copied())
     }
 }
@@ -131,24 +133,22 @@ pub(in crate::api) fn start(api: &Api, metrics: &Metrics, tasks: &Tasks) {
 async fn lead(server: &Server, expired: &Counter) {
     let mut sessions = server.reader.watch(&Sessions::scope_of(None).into());
     let mut delays = server.reader.watch(&LockDelays::below("").into());
+    let mut has_failed = false;
     loop {
         let begin = clock::now();
         let (ends, next) = with(server, |timers| timers.follow(&server.reader.state()));
         let rested = begin + (clock::now() - begin) * REST_FACTOR;
         if !ends.is_empty() {
-            let is_session = |end: &&Operation| matches!(end, Operation::Session(_));
-            let count = ends.iter().filter(is_session).count() as u64;
-            // A leader that was paused has missed renewals: its successor must not take this command.
-            match server
-                .commit_as_leader(&RequestContext::default(), ends)
-                .await
-            {
-                Ok(_) => drop(expired.inc_by(count)),
-                Err(error) => {
-                    tracing::debug!("sessions or lock-delays were not ended, will retry: {error}");
-                    tokio::time::sleep(RETRY).await;
+            let ended = commit(server, ends, expired).await;
+            if let Err(error) = &ended {
+                if !has_failed {
+                    tracing::warn!(
+                        "sessions or lock-delays could not be ended, will retry: {error}"
+                    );
                 }
+                tokio::time::sleep_until(rested.max(clock::now() + RETRY)).await;
             }
+            has_failed = ended.is_err();
             continue;
         }
         tokio::select! {
@@ -158,4 +158,23 @@ async fn lead(server: &Server, expired: &Counter) {
         }
         tokio::time::sleep_until(rested).await;
     }
+}
+
+async fn commit(
+    server: &Server,
+    commands: Vec<Vec<Operation>>,
+    expired: &Counter,
+) -> Result<(), MethodError> {
+    for ends in commands {
+        let sessions = ends
+            .iter()
+            .filter(|end| matches!(end, Operation::Session(_)));
+        let count = sessions.count() as u64;
+        // A leader that was paused has missed renewals: its successor must not take this command.
+        server
+            .commit_as_leader(&RequestContext::default(), ends)
+            .await?;
+        expired.inc_by(count);
+    }
+    Ok(())
 }

@@ -5,6 +5,8 @@
 
 mod record;
 
+use std::time::Duration;
+
 use self::record::{TxnError, TxnResult};
 pub(crate) use self::record::{TxnOperation, TxnReply, TxnRequest};
 use super::kv;
@@ -16,7 +18,7 @@ use crate::api::wire::{Encoded, QueryMeta, encode, filled};
 use crate::api::{MethodError, RemoteError, Resource, Right};
 use crate::store::txn::{Found, Refusal, Results, Step};
 use crate::store::{self, Operation, Reply, State};
-use crate::types::{Datacenter, RequestContext};
+use crate::types::{Consistency, Datacenter, RequestContext};
 
 /// Most operations of one transaction.
 const OPERATIONS_MAX: usize = 128;
@@ -26,6 +28,8 @@ const RESULTS_OCTETS_MAX: usize = 48 << 20;
 const SMALL_OCTETS_MAX: usize = 200_000;
 /// Octets of a result besides its key and value.
 const ROW_OCTETS: usize = 160;
+/// Longest wait of a follower, after the leader's answer, until it has applied the transaction too.
+const APPLIED_HERE: Duration = Duration::from_millis(100);
 
 /// A transaction that may write; the reply is a [`TxnReply`].
 pub(crate) type Apply = Transaction<true>;
@@ -98,6 +102,11 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
                     .ask_leader(context, Self::METHOD, || self.request)
                     .await?
                 {
+                    // As after any write, this server's DNS and stale reads are to show it.
+                    drop(
+                        tokio::time::timeout(APPLIED_HERE, server.refresh(Consistency::Default))
+                            .await,
+                    );
                     return Ok(Encoded(answer));
                 }
                 commit(steps, server, context).await?
@@ -154,7 +163,7 @@ async fn commit(
 }
 
 /// Reports a transaction that has succeeded, but whose results cannot be given.
-fn without_results(writes: bool, reason: &str) -> MethodError {
+pub(crate) fn without_results(writes: bool, reason: &str) -> MethodError {
     let done = if writes {
         "was applied"
     } else {
@@ -167,16 +176,18 @@ fn without_results(writes: bool, reason: &str) -> MethodError {
 /// Estimates the size of results, and stops counting beyond [`RESULTS_OCTETS_MAX`].
 fn octets_of(results: &[Found]) -> usize {
     let mut octets = 0;
-    let mut count = |key: &str, value: &[u8]| {
-        octets += ROW_OCTETS + key.len() + value.len();
+    let mut count = |more: usize| {
+        octets += ROW_OCTETS + more;
         octets <= RESULTS_OCTETS_MAX
     };
     let _fits = results.iter().all(|found| match found {
-        Found::Key(key, row) => count(key, &row.value.value),
+        Found::Key(key, row) => count(key.len() + row.value.value.len()),
         Found::Tree(prefix, entries) => {
-            (entries.list(prefix)).all(|(key, row)| count(key, &row.value.value))
+            (entries.list(prefix)).all(|(key, row)| count(key.len() + row.value.value.len()))
         }
-        Found::Catalog(..) => count("", &[]),
+        Found::Catalog(entry, node) => {
+            count(node.octets_of(entry).try_into().unwrap_or(usize::MAX / 2))
+        }
     });
     octets
 }
