@@ -52,6 +52,13 @@ groups:
         annotations:
           summary: "The catalog of {{ $labels.job }} takes over 80 % of limits.catalog_octets_max."
 
+      - alert: HeraldKeysNearlyFull
+        expr: max by (job) (herald_kv_octets / (herald_kv_octets_max > 0)) > 0.8
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The keys of {{ $labels.job }} take over 80 % of limits.kv_octets_max."
+
       - alert: HeraldSyncFailing
         expr: rate(herald_local_sync_failures_total[5m]) > 0
         for: 10m
