@@ -19,6 +19,8 @@ pub(crate) const MEDIA_TYPE: HeaderValue = HeaderValue::from_static("application
 pub(crate) const NO_ROWS: &[u8] = b"[]";
 
 const INDENT: &[u8] = b"    ";
+/// Groups of three octets that are encoded at a time.
+const BASE64_GROUPS: usize = 64;
 
 /// A JSON answer with status 200. `?pretty` and development mode indent it on its way out.
 #[derive(Debug)]
@@ -150,6 +152,22 @@ impl Formatter for HtmlSafeFormatter {
             rest = characters.as_str();
         }
         writer.write_all(rest.as_bytes())
+    }
+
+    /// Writes octets as a text in base64, as Go does. That needs neither escapes nor an allocation.
+    fn write_byte_array<W: ?Sized + io::Write>(
+        &mut self,
+        writer: &mut W,
+        octets: &[u8],
+    ) -> io::Result<()> {
+        let mut buffer = [0; 4 * BASE64_GROUPS];
+        writer.write_all(b"\"")?;
+        for chunk in octets.chunks(3 * BASE64_GROUPS) {
+            let text = &mut buffer[..4 * chunk.len().div_ceil(3)];
+            data_encoding::BASE64.encode_mut(chunk, text);
+            writer.write_all(text)?;
+        }
+        writer.write_all(b"\"")
     }
 
     /// As Consul does it: `0` and `1.5`, and an exponent for what is very large or small only.

@@ -5,7 +5,7 @@
 //! A removal wakes only the long polls of that name and of its prefixes.
 
 use std::io;
-use std::ops::Bound::{Included, Unbounded};
+use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -144,13 +144,23 @@ impl<const NUMBER: u16, V: Value, const TOMBSTONES_MAX: usize> Table<NUMBER, V, 
     }
 }
 
+/// Lists the entries with a prefix. Both ends are found first, so a scan need not read the names.
 fn range<'a, V>(
     map: &'a OrdMap<Arc<str>, V>,
     prefix: &'a str,
 ) -> impl Iterator<Item = (&'a str, &'a V)> {
-    let all = map.range::<_, str>((Included(prefix), Unbounded));
-    all.map(|(name, value)| (&**name, value))
-        .take_while(move |(name, _)| name.starts_with(prefix))
+    let end = successor(prefix);
+    let end = end.as_deref().map_or(Unbounded, Excluded);
+    let rows = map.range::<_, str>((Included(prefix), end));
+    rows.map(|(name, value)| (&**name, value))
+}
+
+/// Gives the first text that sorts after all texts with `prefix`, if there is one.
+fn successor(prefix: &str) -> Option<String> {
+    let mut text = prefix.trim_end_matches(char::MAX).to_owned();
+    let last = text.pop()?;
+    text.extend((last..=char::MAX).nth(1));
+    Some(text)
 }
 
 /// Takes one entry of a snapshot, as a function that writes its fields.
@@ -305,6 +315,21 @@ mod tests {
         assert_eq!(seen, [0, 0, 0, 0, 3, 3, 3, 6]);
         assert_eq!(table.index_of(&Remembering::one("a/1")), Index(6));
         assert_eq!((table.tombstones.len(), table.octets()), (2, 0));
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn a_list_has_exactly_the_names_with_its_prefix(
+            names in proptest::collection::btree_set("[ab\u{7f}\u{d7ff}\u{e000}\u{10ffff}]{1,4}", 0..200),
+            prefix in "[ab\u{7f}\u{d7ff}\u{10ffff}]{0,3}",
+        ) {
+            let mut table = Numbers::default();
+            for name in &names {
+                table.restore(name, 0, Index(1));
+            }
+            let expected = names.iter().filter(|name| name.starts_with(&prefix));
+            assert!(table.list(&prefix).map(|(name, _)| name).eq(expected));
+        }
     }
 
     #[test]

@@ -52,6 +52,11 @@ async fn keys_are_read_in_every_form() {
     );
     assert_eq!(reply.text(), expected);
     assert_eq!(said(at, "GET kv/e?raw", "").await, "200 ");
+    for value in [1, 192, 193, 1_000].map(|octets| "0123456789".repeat(100)[..octets].to_owned()) {
+        send(at, "PUT kv/e", &value).await;
+        let expected = data_encoding::BASE64.encode(value.as_bytes());
+        assert_eq!(send(at, "GET kv/e", "").await.json()[0]["Value"], expected);
+    }
 }
 
 #[tokio::test]

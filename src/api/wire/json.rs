@@ -114,10 +114,13 @@ impl<T: Serialize> Serialize for Map<'_, T> {
     }
 }
 
+/// The JSON writer of `http` shows octets in base64.
 impl Serialize for Blob<'_> {
     fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
-        let text = (!self.0.is_empty()).then(|| data_encoding::BASE64.encode(&self.0));
-        text.serialize(out)
+        if self.0.is_empty() {
+            return out.serialize_none();
+        }
+        out.serialize_bytes(&self.0)
     }
 }
 
