@@ -122,7 +122,7 @@ async fn a_reload_keeps_unchanged_watches_and_replays_nothing() {
     let fire = async |name| {
         agent
             .put(&format!("/v1/event/fire/{name}"), Value::Null)
-            .await
+            .await;
     };
     let reload = async || agent.http.put("/v1/agent/reload", &Value::Null).await;
     for count in [1, 2] {

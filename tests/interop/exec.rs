@@ -49,21 +49,21 @@ async fn work_together(server: &HttpAgent, client: &HttpAgent) {
 #[tokio::test]
 async fn with_a_server_of_herald_and_a_client_agent_of_consul() {
     let more = json!({"disable_remote_exec": false});
-    let Some(client) = HttpAgent::consul("c", address(141, 2), Role::Client, more.clone()).await
+    let Some(client) = HttpAgent::consul("c", address(231, 2), Role::Client, more.clone()).await
     else {
         return;
     };
-    let server = HttpAgent::herald("s", address(141, 1), Role::Server, more).await;
+    let server = HttpAgent::herald("s", address(231, 1), Role::Server, more).await;
     work_together(&server, &client).await;
 }
 
 #[tokio::test]
 async fn with_a_server_of_consul_and_a_client_agent_of_herald() {
     let more = json!({"disable_remote_exec": false});
-    let Some(server) = HttpAgent::consul("s", address(142, 1), Role::Server, more.clone()).await
+    let Some(server) = HttpAgent::consul("s", address(232, 1), Role::Server, more.clone()).await
     else {
         return;
     };
-    let client = HttpAgent::herald("c", address(142, 2), Role::Client, more).await;
+    let client = HttpAgent::herald("c", address(232, 2), Role::Client, more).await;
     work_together(&server, &client).await;
 }

@@ -6,8 +6,7 @@
 
 use crate::types::{Address, Check, CheckDefinition, Meta, Node, Rest, Service, ServiceName};
 
-use super::operation::{Deregistration, Registration};
-use super::state::NodeEntry;
+use super::operation::Registration;
 
 /// Octets of a node without its texts.
 const NODE: u64 = 1_100;
@@ -33,25 +32,6 @@ impl Registration {
         });
         let checks = self.checks.iter().map(of_check);
         of_node(&self.node) + service + checks.sum::<u64>()
-    }
-}
-
-impl NodeEntry {
-    /// Estimates the octets of the node itself, or of one service or check on it; 0 if that is missing.
-    pub fn octets_of(&self, entry: &Deregistration) -> u64 {
-        let with_tags = |service: &Service| {
-            of_instance(service) + service.tags.iter().map(|tag| len(tag)).sum::<u64>()
-        };
-        match entry {
-            Deregistration::Node(_) => of_node(&self.node),
-            Deregistration::Service(_, id) => {
-                self.instance(id).map_or(0, |it| with_tags(&it.service))
-            }
-            Deregistration::Check(_, id) => self.check(id).map_or(0, |it| {
-                // A check is shown with the tags of its service.
-                of_check(&it.check) + self.owner_of(it).map_or(0, |it| with_tags(&it.service))
-            }),
-        }
     }
 }
 

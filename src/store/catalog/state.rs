@@ -20,7 +20,9 @@ use crate::types::{
 use super::instance::{CheckEntry, CheckSummary, Instance};
 use super::keyed::{AddressEntry, ByCheckId, ById, ByOwner, Multiset, first};
 use super::keys::WatchKey;
+use super::operation::Deregistration;
 use super::service_view::ServiceView;
+use super::size;
 use super::slot::Slot;
 use super::tally::Tally;
 use super::view::{Eligibility, Exclusion, NodeView, instance_view};
@@ -84,6 +86,22 @@ pub struct NodeEntry {
 }
 
 impl NodeEntry {
+    /// Estimates the octets of the node itself, or of one service or check on it; 0 if that is missing.
+    pub fn octets_of(&self, entry: &Deregistration) -> u64 {
+        let with_tags = |instance: &Arc<Instance>| {
+            let tags = instance.service.tags.iter().map(|tag| tag.len() as u64);
+            size::of_instance(&instance.service) + tags.sum::<u64>()
+        };
+        match entry {
+            Deregistration::Node(_) => size::of_node(&self.node),
+            Deregistration::Service(_, id) => self.instance(id).map_or(0, with_tags),
+            // A check is shown with the tags of its service.
+            Deregistration::Check(_, id) => self.check(id).map_or(0, |it| {
+                size::of_check(&it.check) + self.owner_of(it).map_or(0, with_tags)
+            }),
+        }
+    }
+
     /// Makes the entry of a node with nothing on it, created at `index`.
     pub(super) fn new(node: Node, slot: Arc<Slot<NodeView>>, index: Index) -> Self {
         Self {

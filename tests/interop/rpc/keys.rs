@@ -7,7 +7,7 @@ use crate::keys::{acquires, on_key, said, send, session, transact};
 
 #[tokio::test]
 async fn the_agent_passes_on_keys_sessions_and_transactions() {
-    let Some(pair) = pair(113).await else {
+    let Some(pair) = pair(233).await else {
         return;
     };
     let at = pair.agent.http();

@@ -7,7 +7,7 @@ use crate::support::http::request;
 
 #[tokio::test]
 async fn an_agent_keeps_and_runs_prepared_queries() {
-    let Some(pair) = pair(131).await else {
+    let Some(pair) = pair(234).await else {
         return;
     };
     for (tag, address) in [("a", "10.1.0.1"), ("b", "10.1.0.2")] {

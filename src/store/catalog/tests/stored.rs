@@ -338,9 +338,9 @@ fn what_a_later_release_writes_is_refused_whole() {
     let zero = decode(&framed(0, 2, &plain));
     assert!(matches!(zero, Err(StoredError::Malformed { at: 0, .. })));
     assert_eq!(newer(&framed(2, 2, &plain)), ("format of a command", 2));
-    assert_eq!(newer(&framed(1, 7, &plain)), ("kind of a command", 7));
-    let kind = body(7, &[0, 1, b'a']);
-    assert_eq!(newer(&framed(1, 3, &kind)), ("kind of an operation", 7));
+    assert_eq!(newer(&framed(1, 127, &plain)), ("kind of a command", 127));
+    let kind = body(127, &[0, 1, b'a']);
+    assert_eq!(newer(&framed(1, 3, &kind)), ("kind of an operation", 127));
     let variant = body(2, &[3, 1, b'a']);
     assert_eq!(
         newer(&framed(1, 2, &variant)),
