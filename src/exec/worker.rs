@@ -59,6 +59,8 @@ enum JobError {
     Request(#[from] RequestError),
     #[error("its caller has gone")]
     Gone,
+    #[error("this node has started it before")]
+    Repeated,
     #[error("it has not ended within {PARTS_MAX} parts of output")]
     Endless,
     #[error("{0}")]
@@ -126,6 +128,10 @@ impl Worker {
         let address: Address = serde_json::from_slice(payload)?;
         let entry = self.keys.get(&address.job_key(), None).await?.content;
         let job: Job = serde_json::from_slice(&entry.ok_or(JobError::Gone)?.value)?;
+        let ack = address.reply_key(self.node.as_str(), Reply::Ack);
+        if self.keys.get(&ack, None).await?.content.is_some() {
+            return Err(JobError::Repeated);
+        }
         self.reply(&address, Reply::Ack, &[]).await?;
         let code = match launch(&job) {
             Ok((program, _script)) => {

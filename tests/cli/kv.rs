@@ -175,6 +175,10 @@ async fn delete_empties_the_store_only_for_an_explicit_empty_prefix() {
     let agent = filled().await;
     let text = "Error! Missing KEY argument; to delete all keys, give the prefix \"\"";
     fails(&agent, "delete -recurse", text).await;
+    let text = "Error! The last segment of the prefix is empty, so it would name a wider tree";
+    for line in ["delete -recurse /", "delete -recurse a//"] {
+        fails(&agent, line, text).await;
+    }
     succeeds(&agent, "delete a", "Success! Deleted key: a\n").await;
     let text = "Success! Deleted keys with prefix: a/c\n";
     succeeds(&agent, "delete -recurse /a/c", text).await;

@@ -120,6 +120,25 @@ async fn a_program_runs_under_the_lock_and_nothing_is_left() {
 }
 
 #[tokio::test]
+async fn a_long_command_runs_and_a_hangup_leaves_no_worker_behind() {
+    let agent = TestAgent::settled().await;
+    let worker = "(trap '' HUP; echo held; exec sleep 60); true";
+    let script = format!("{worker} # {}", "x".repeat(10_000));
+    let holder = holder(agent.http_address(), "", &script).await;
+    // A signal that came before the command listens would end it at once.
+    let status = format!("/proc/{}/status", holder.0.id().unwrap());
+    eventually(async || {
+        let status = std::fs::read_to_string(&status).unwrap();
+        let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:"));
+        u64::from_str_radix(caught.unwrap().trim(), 16).unwrap() & 1 == 1
+    })
+    .await;
+    holder.signal("HUP").await;
+    assert_eq!(holder.finish().await.code, 0);
+    stop_clean(agent).await;
+}
+
+#[tokio::test]
 async fn a_failed_program_decides_the_exit_code_only_on_request() {
     let agent = TestAgent::settled().await;
     let text = "Error running handler: exit status 7\n";

@@ -63,17 +63,24 @@ impl Handler {
         let (mut hangup, mut quit) = (listen(Signal::SIGHUP)?, listen(Signal::SIGQUIT)?);
         // ^Z is ignored: it would stop the renewals, but not the program.
         let _suspension = listen(Signal::SIGTSTP)?;
-        loop {
+        let mut is_signalled = false;
+        let status = loop {
             let signal = tokio::select! {
-                status = self.child.wait() => return status,
+                status = self.child.wait() => break status,
                 _ = hangup.recv() => Signal::SIGHUP,
                 _ = quit.recv() => Signal::SIGQUIT,
             };
             self.send(Some(signal));
+            is_signalled = true;
+        };
+        // The signal may have ended a shell, and not the workers that it has started.
+        if is_signalled {
+            self.terminate().await;
         }
+        status
     }
 
-    /// Sends SIGTERM and waits for the end of the whole group; `false` if the grace has passed.
+    /// Sends SIGTERM and waits for the end of the whole group; `false` if it took SIGKILL after the grace.
     pub(super) async fn terminate(&mut self) -> bool {
         self.send(Some(Signal::SIGTERM));
         let end = async {
@@ -83,12 +90,11 @@ impl Handler {
                 sleep(LOOK_INTERVAL).await;
             }
         };
-        timeout(GRACE, end).await.is_ok()
-    }
-
-    /// Sends SIGKILL.
-    pub(super) fn kill(&self) {
-        self.send(Some(Signal::SIGKILL));
+        let has_ended = timeout(GRACE, end).await.is_ok();
+        if !has_ended {
+            self.send(Some(Signal::SIGKILL));
+        }
+        has_ended
     }
 
     /// Sends `signal`, if any, and tells whether a process was there to get it.

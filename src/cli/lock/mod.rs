@@ -26,7 +26,10 @@ use crate::client::kv::KvClient;
 use crate::client::session::{Behavior, SessionClient, SessionLoss};
 use crate::program::shell;
 use crate::types::duration::{self, Span};
+use crate::types::excerpt::head;
 
+/// Octets of the program, and of the prefix, that the name of the session shows.
+const NAMED_OCTETS_MAX: usize = 512;
 /// TTL of the session, and the limit of each request.
 const TTL: Duration = Duration::from_secs(15);
 const ACQUISITION_FAILED: &str = "Lock acquisition failed";
@@ -192,6 +195,8 @@ impl Job<'_> {
 
     /// Ends the program after a loss of the lock, or else an interruption.
     async fn stop(&self, mut handler: Handler, loss: Option<Error>) -> bool {
+        // The signals come first: output to a full pipe would keep the program alive.
+        let has_ended = handler.terminate().await;
         if let Some(loss) = loss {
             report("Lock lost", Err(loss));
             self.tell("Lock lost, killing child");
@@ -199,17 +204,17 @@ impl Job<'_> {
             self.tell("Shutdown triggered, killing child");
         }
         self.tell(&format!("Terminating child pid {}", handler.id));
-        if handler.terminate().await {
+        if has_ended {
             self.tell("Child terminated");
         } else {
-            handler.kill();
             self.tell(&format!("Killing child pid {}", handler.id));
         }
         report_status(handler.wait().await)
     }
 
     fn name(&self) -> String {
-        let (program, prefix) = (self.program.join(" "), self.prefix);
+        let program = self.program.join(" ");
+        let [program, prefix] = [&program, self.prefix].map(|text| head(text, NAMED_OCTETS_MAX));
         let given = self.options.name.clone().filter(|name| !name.is_empty());
         given.unwrap_or_else(|| format!("herald lock for '{program}' at '{prefix}'"))
     }
