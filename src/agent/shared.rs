@@ -3,7 +3,6 @@
 use std::sync::{Arc, OnceLock};
 
 use super::{Layers, StartError, answers, client, elections, servers, streaming};
-use crate::api::turns::Turns;
 use crate::api::{Api, Capacity};
 use crate::config::Config;
 use crate::gossip::membership::Membership;
@@ -50,7 +49,7 @@ pub(super) async fn open_server(
     let (writer, reader) = store::open_server();
     store::figures::show(&reader, metrics);
     let leader = Arc::new(OnceLock::new());
-    let behind = dns::Upstream::Leader(Arc::clone(&leader), Turns::default());
+    let behind = dns::Upstream::Leader(Arc::clone(&leader), dns::QueryRoom::default());
     let memory = (reader.clone(), Arc::clone(&freshness));
     let dns = answers::start(config, memory, behind, metrics, &layers.front).await?;
     let storage = raft::Storage::open(config.raft.clone(), &layers.back).await?;
@@ -79,7 +78,7 @@ pub(super) async fn open(
         let tasks = &layers.middle;
         let (api, reader, views) = client::open_api(config, membership, &freshness, metrics, tasks);
         let behind = views.map_or(dns::Upstream::Nobody, |views| {
-            dns::Upstream::Servers(views, Arc::new(api.clone()), Turns::default())
+            dns::Upstream::Servers(views, Arc::new(api.clone()), dns::QueryRoom::default())
         });
         let memory = (reader.clone(), Arc::clone(&freshness));
         let dns = answers::start(config, memory, behind, metrics, &layers.front).await?;

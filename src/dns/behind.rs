@@ -9,6 +9,8 @@
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
+use smart_default::SmartDefault;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
 use crate::api::methods::query::{ExecuteRequest, QueryInstances};
@@ -25,6 +27,8 @@ use super::settings::Settings;
 const ASKED_MAX: usize = 16;
 /// Most instances that are taken from a prepared query: no message has room for more records.
 const INSTANCES_MAX: i64 = 4_096;
+/// Most prepared queries that run at a time: they must leave room in the slow path for other names.
+const QUERIES_MAX: usize = 256;
 
 /// The source of the data that memory lacks.
 #[derive(Clone, Debug, Default)]
@@ -33,9 +37,17 @@ pub enum Upstream {
     #[default]
     Nobody,
     /// The leader, by way of the server's API, once this server takes part in the cluster.
-    Leader(Arc<OnceLock<Api>>, Turns),
+    Leader(Arc<OnceLock<Api>>, QueryRoom),
     /// Servers, by way of the client agent's views and its API.
-    Servers(Views, Arc<Api>, Turns),
+    Servers(Views, Arc<Api>, QueryRoom),
+}
+
+/// Bounds the prepared queries that run at a time. Clones share it.
+#[derive(Clone, Debug, SmartDefault)]
+pub struct QueryRoom {
+    turns: Turns,
+    #[default(Arc::new(Semaphore::new(QUERIES_MAX)))]
+    places: Arc<Semaphore>,
 }
 
 /// A fact that the upstream must give before a query can be answered.
@@ -166,11 +178,12 @@ impl Upstream {
         call: &QueryCall,
         limit: Instant,
     ) -> Result<Option<QueryInstances>, Code> {
-        let (api, turns) = match self {
+        let (api, QueryRoom { turns, places }) = match self {
             Self::Nobody => return Ok(None),
-            Self::Leader(api, turns) => (api.get().ok_or(Code::NotReady)?, turns),
-            Self::Servers(_, api, turns) => (&**api, turns),
+            Self::Leader(api, room) => (api.get().ok_or(Code::NotReady)?, room),
+            Self::Servers(_, api, room) => (&**api, room),
         };
+        let _place = places.try_acquire().map_err(|_| Code::NotReady)?;
         let context = RequestContext {
             consistency: if call.fresh {
                 Consistency::Default

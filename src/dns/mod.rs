@@ -53,7 +53,7 @@ mod tools;
 mod zone;
 
 pub use answer::{Responder, Sources};
-pub use behind::{LookupMiss, Upstream, UpstreamFacts};
+pub use behind::{LookupMiss, QueryRoom, Upstream, UpstreamFacts};
 pub use config::Config;
 pub use counters::Totals;
 pub use engine::{Handle, StartError, start};

@@ -33,6 +33,11 @@ impl Pattern {
         self.0.is_match(text)
     }
 
+    /// Counts its groups, without the whole match.
+    pub fn group_count(&self) -> usize {
+        self.0.captures_len() - 1
+    }
+
     /// Lists the first match in `text` and its groups; none without a match. An unused group is empty.
     pub fn groups<'t>(&self, text: &'t str) -> Vec<&'t str> {
         let captures = self.0.captures(text);

@@ -86,7 +86,7 @@ async fn a_bad_session_is_refused() {
         (json!({"LockDelay": -1}), "400 Request decode failed"),
         (json!({"Behavior": "x"}), "400 Invalid Behavior setting 'x'"),
         (json!({"LockDelay": "25h"}), "400 Invalid LockDelay"),
-        (json!({"Name": "n".repeat(1_025)}), "400 Invalid session"),
+        (json!({"Name": "n".repeat(8_193)}), "400 Invalid session"),
         (json!({"Node": ""}), "400 Must provide Node"),
         (json!({"Node": "x"}), "400 Missing node registration"),
         (

@@ -11,6 +11,8 @@ use crate::filter::{Pattern, PatternError};
 const PREFIX_MATCH: &str = "name_prefix_match";
 /// Most compiled expressions that a server keeps.
 const PATTERNS_MAX: usize = 128;
+/// Most groups of an expression. Each one adds to the cost of every step of a match.
+const GROUPS_MAX: usize = 16;
 
 /// A mistake in a template. Nothing changed; the same template is refused again.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -19,6 +21,8 @@ pub(super) enum TemplateError {
     Type(String),
     #[error("failed compiling template: Bad Regexp: {0}")]
     Regexp(#[from] PatternError),
+    #[error("failed compiling template: Bad Regexp: it has more than {GROUPS_MAX} groups")]
+    Groups,
     #[error(
         "failed compiling template: Bad format '{0}': only ${{name.full}}, ${{name.prefix}}, \
          ${{name.suffix}}, ${{match(N)}} and ${{agent.segment}} are known"
@@ -31,12 +35,15 @@ pub(super) enum TemplateError {
 pub(super) struct Patterns(Mutex<HashMap<String, Pattern>>);
 
 impl Patterns {
-    fn compile(&self, expression: &str) -> Result<Pattern, PatternError> {
+    fn compile(&self, expression: &str) -> Result<Pattern, TemplateError> {
         let kept = || self.0.lock().expect("no holder panics");
         if let Some(pattern) = kept().get(expression) {
             return Ok(pattern.clone());
         }
         let pattern = Pattern::new(expression)?;
+        if pattern.group_count() > GROUPS_MAX {
+            return Err(TemplateError::Groups);
+        }
         let mut kept = kept();
         if kept.len() >= PATTERNS_MAX {
             kept.clear();
@@ -175,6 +182,12 @@ mod tests {
         ] {
             assert_eq!(filled(text, name).unwrap(), expected, "{text}");
         }
+    }
+
+    #[test]
+    fn an_expression_has_few_groups() {
+        let compile = |groups| Patterns::default().compile(&"(a)".repeat(groups)).err();
+        assert_eq!([16, 17].map(compile), [None, Some(TemplateError::Groups)]);
     }
 
     #[test]

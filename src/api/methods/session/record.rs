@@ -12,8 +12,9 @@ use crate::store::session::{Behavior, Session, SessionId};
 use crate::types::CheckId;
 use crate::types::duration::{self, Span};
 
-/// Longest text of a session, in octets: the sessions of one node must not fill the memory of all.
-const TEXT_OCTETS_MAX: usize = 1_024;
+/// Most octets of a session's texts: the sessions of one node must not fill the memory of all.
+/// `consul lock` puts its whole command into the name.
+const TEXT_OCTETS_MAX: usize = 8_192;
 
 record! {
     /// A session; `LockDelay` is in nanoseconds.
@@ -120,7 +121,7 @@ impl<'a> SessionRecord<'a> {
                 (text.parse()).map_err(|_| invalid(format!("Invalid Behavior setting '{text}'")))?
             }
         };
-        if self.name.len().max(self.ttl.len()) > TEXT_OCTETS_MAX {
+        if self.name.len() + self.ttl.len() > TEXT_OCTETS_MAX {
             return Err(invalid(format!(
                 "Invalid session: Name and TTL may have at most {TEXT_OCTETS_MAX} octets"
             )));
