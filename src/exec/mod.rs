@@ -1,7 +1,7 @@
 //! Remote execution: the keys and the event by which `herald exec` has agents run a command.
 //!
-//! The caller creates a session that deletes its keys, writes the [`Job`], and sends an event with the
-//! [`Address`]. Each agent (`worker`) then writes its [`Reply`]s. Consul uses the same keys:
+//! The caller creates a session that deletes its keys, writes the `Job`, and sends an event with the
+//! `Address`. Each agent (`worker`) then writes its `Reply`s. Consul uses the same keys:
 //!
 //! ```text
 //! _rexec/<session>/job               the job, as JSON

@@ -1,7 +1,7 @@
 //! Transactions: steps on keys and on the catalog that see each other, and happen all or not at all.
 //!
 //! A transaction has no table. Each step is an operation of another one, with a condition before it and
-//! a result after it. Recursion: [`State::apply`] calls this module, which calls it for each step.
+//! a result after it. Recursion: `State::apply` calls this module, which calls it for each step.
 
 use std::sync::Arc;
 
