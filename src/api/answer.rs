@@ -7,15 +7,10 @@ use super::authorize::Grants;
 use super::error::MethodError;
 use super::method::{Read, Row as _};
 use super::server::ReadMeta;
-use super::turns::Turns;
+use super::turns::{ROW_OCTETS, Turns};
 use super::wire::{Decode as _, DecodeError, answer_field, bounded};
 use crate::store::State;
 use crate::types::Datacenter;
-
-/// Rows that are encoded without a turn: about a millisecond.
-pub(super) const SMALL_ROWS_MAX: usize = 200;
-/// Usual size of a row on the agent RPC, in octets.
-pub(super) const ROW_OCTETS: usize = 1_000;
 
 /// The rows of an answer, made one by one.
 pub(crate) struct RowIter<'a, M: Read>(Box<dyn Iterator<Item = M::Row<'a>> + 'a>);
@@ -58,10 +53,9 @@ impl<M: Read> Answer<M> {
             RowSource::State(state) => self.method.size(state),
             RowSource::Forwarded(octets) => octets.len() / ROW_OCTETS,
         };
-        if size <= SMALL_ROWS_MAX {
-            return Ok(self.encode_now(encoder)?);
-        }
-        Ok(turns.run(move || self.encode_now(encoder)).await??)
+        Ok(turns
+            .run_for(size, move || self.encode_now(encoder))
+            .await??)
     }
 
     pub(super) fn encode_now<T>(

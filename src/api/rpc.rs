@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use super::answer::{ROW_OCTETS, RowIter};
+use super::answer::RowIter;
 use super::call::Api;
 use super::error::MethodError;
 use super::method::{Lookup, Read, Write};
 use super::server::ReadMeta;
-use super::turns::Turns;
+use super::turns::{ROW_OCTETS, Turns};
 use super::wire::{self, Decode, Encode, Fields as _, Header, QueryMeta, encode};
 use crate::gossip::membership::Membership;
 use crate::msgpack::Writer;

@@ -7,6 +7,10 @@ use tokio::sync::Semaphore;
 
 /// Longest wait for a turn.
 const WAIT_MAX: Duration = Duration::from_secs(10);
+/// Rows that are encoded without a turn: about a millisecond.
+const SMALL_ROWS_MAX: usize = 200;
+/// Usual size of a row on the agent RPC, in octets.
+pub(crate) const ROW_OCTETS: usize = 1_000;
 
 /// An answer was not written. Nothing changed; a retry may succeed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -30,6 +34,21 @@ impl Default for Turns {
 }
 
 impl Turns {
+    /// Runs `write` at once for a few `rows`, and else as [`Turns::run`] does.
+    ///
+    /// # Errors
+    /// [`TurnError`].
+    pub async fn run_for<T: Send + 'static>(
+        &self,
+        rows: usize,
+        write: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, TurnError> {
+        if rows <= SMALL_ROWS_MAX {
+            return Ok(write());
+        }
+        self.run(write).await
+    }
+
     /// Runs `write` on a thread of its own, once it has a turn. It keeps the turn until it is done: a
     /// client that goes away does not make room for the next.
     ///

@@ -16,13 +16,11 @@ use crate::api::methods::kv::validate_size;
 use crate::api::methods::txn::{
     Apply, ReadOnly, TxnOperation, TxnReply, TxnRequest, without_results,
 };
+use crate::api::turns::ROW_OCTETS;
 use crate::api::wire::Encoded;
 use crate::api::{MethodError, Write as _};
 use crate::document::{self, Dialect, Entry, Fields, Node, Problem, Value};
 use crate::types::{Consistency, RequestContext};
-
-/// Longer replies are turned into JSON on a thread of their own.
-const QUICK_OCTETS_MAX: usize = 200_000;
 
 /// Adds the paths of this group.
 pub(crate) fn routes(routes: Routes) -> Routes {
@@ -95,11 +93,12 @@ async fn transact(
         request.options.require_consistent = context.consistency == Consistency::Consistent;
         app.api.write(&context, ReadOnly::new(request)?).await?
     };
-    if reply.0.len() <= QUICK_OCTETS_MAX {
-        return respond(&reply, writes);
-    }
+    let rows = reply.0.len().div_ceil(ROW_OCTETS);
     // A client must not take a missing turn for a reason to repeat the transaction.
-    let responded = app.turns.run(move || respond(&reply, writes)).await;
+    let responded = app
+        .turns
+        .run_for(rows, move || respond(&reply, writes))
+        .await;
     responded.map_err(|error| without_results(writes, &error.to_string()))?
 }
 

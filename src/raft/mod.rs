@@ -47,6 +47,7 @@ pub use error::{ChangeError, FreshError, ProposeError, StartError};
 #[doc(hidden)]
 pub use log_store::{LogStore, OpenError};
 pub use node::Storage;
+pub(crate) use proposer::APPLIED_HERE;
 pub use proposer::Bounds;
 pub use recover::{RecoverError, StoppedServer};
 pub use status::{Role, Server, Status};

@@ -220,7 +220,7 @@ pub(crate) struct Encoded(pub(crate) Vec<u8>);
 impl Encoded {
     /// Decodes it within the bounds of a server's answer.
     pub(crate) fn decode<'a, T: Decode<'a>>(&'a self) -> Result<T, DecodeError> {
-        T::read(&mut answer_reader(&self.0))
+        decode_answer(&self.0)
     }
 }
 

@@ -20,6 +20,7 @@ use crate::types::RequestContext;
 
 use super::core::{Core, SubmitError};
 use super::error::ProposeError;
+pub(crate) use sender::APPLIED_HERE;
 use sender::Sender;
 
 /// Batches of other servers that may wait; further ones wait before that.

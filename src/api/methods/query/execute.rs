@@ -9,12 +9,11 @@ use rand::seq::SliceRandom as _;
 
 use super::definition::{PreparedQuery, QueryDns, ServiceQuery};
 use super::template::{self, Patterns};
-use crate::api::answer::{ROW_OCTETS, SMALL_ROWS_MAX};
 use crate::api::call::Role;
 use crate::api::error::QueryMiss;
 use crate::api::rpc::{self, Methods};
 use crate::api::selection::{HealthFilter, Selection, instances_of};
-use crate::api::turns::Turns;
+use crate::api::turns::{ROW_OCTETS, Turns};
 use crate::api::wire::{
     CheckServiceNode, QueryMeta, QueryOptions, QuerySource, Text, decode, decode_answer, encode,
     record, with_header,
@@ -110,7 +109,7 @@ impl Api {
                     let meta = decode::<QueryMeta<'_>>(&octets)?.into();
                     Ok(encoder(decode_answer(&octets)?, meta))
                 };
-                return in_turn(turns, rows, work).await;
+                return turns.run_for(rows, work).await?;
             }
         };
         let (state, meta) = server.long_poll(context, &[]).await?;
@@ -140,7 +139,7 @@ impl Api {
                 meta,
             ))
         };
-        in_turn(turns, rows, work).await
+        turns.run_for(rows, work).await?
     }
 }
 
@@ -305,18 +304,5 @@ fn near(state: &State, query: &ServiceQuery<'_>, request: &ExecuteRequest<'_>) -
             AddressOwner::Service(_) => None,
         },
         node => node.parse().ok(),
-    }
-}
-
-/// Does the work for so many rows: at once if they are few.
-async fn in_turn<T: Send + 'static>(
-    turns: &Turns,
-    rows: usize,
-    work: impl FnOnce() -> Result<T, MethodError> + Send + 'static,
-) -> Result<T, MethodError> {
-    if rows <= SMALL_ROWS_MAX {
-        work()
-    } else {
-        turns.run(work).await?
     }
 }

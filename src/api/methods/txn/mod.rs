@@ -5,17 +5,16 @@
 
 mod record;
 
-use std::time::Duration;
-
 use self::record::{TxnError, TxnResult};
 pub(crate) use self::record::{TxnOperation, TxnReply, TxnRequest};
 use super::kv;
 use super::register::{rights_to_deregister, rights_to_register};
 use crate::api::method::Write;
 use crate::api::server::{ReadMeta, Server};
-use crate::api::turns::Turns;
+use crate::api::turns::{ROW_OCTETS, Turns};
 use crate::api::wire::{Encoded, QueryMeta, encode, filled};
 use crate::api::{MethodError, RemoteError, Resource, Right};
+use crate::raft::APPLIED_HERE;
 use crate::store::txn::{Found, Refusal, Results, Step};
 use crate::store::{self, Operation, Reply, State};
 use crate::types::{Consistency, Datacenter, RequestContext};
@@ -24,12 +23,8 @@ use crate::types::{Consistency, Datacenter, RequestContext};
 const OPERATIONS_MAX: usize = 128;
 /// Most octets of the keys and values in a transaction's results, as [`octets_of`] counts them.
 const RESULTS_OCTETS_MAX: usize = 48 << 20;
-/// Results up to this size are encoded without a turn.
-const SMALL_OCTETS_MAX: usize = 200_000;
 /// Octets of a result besides its key and value.
-const ROW_OCTETS: usize = 160;
-/// Longest wait of a follower, after the leader's answer, until it has applied the transaction too.
-const APPLIED_HERE: Duration = Duration::from_millis(100);
+const RESULT_OCTETS: usize = 160;
 
 /// A transaction that may write; the reply is a [`TxnReply`].
 pub(crate) type Apply = Transaction<true>;
@@ -124,18 +119,14 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
             Err(Refusal(failures)) => (Vec::new(), failures),
         };
         let (datacenter, octets) = (server.config.datacenter.clone(), octets_of(&found));
-        let encode = move || reply(&found, failures, meta, &datacenter);
-        match octets {
-            ..=SMALL_OCTETS_MAX => Ok(encode()),
-            _ if octets <= RESULTS_OCTETS_MAX => {
-                let encoded = server.unreplicated::<Turns>().run(encode).await;
-                encoded.map_err(|error| without_results(WRITES, &error.to_string()))
-            }
-            _ => {
-                let reason = format!("they have more than {RESULTS_OCTETS_MAX} octets");
-                Err(without_results(WRITES, &reason))
-            }
+        if octets > RESULTS_OCTETS_MAX {
+            let reason = format!("they have more than {RESULTS_OCTETS_MAX} octets");
+            return Err(without_results(WRITES, &reason));
         }
+        let encode = move || reply(&found, failures, meta, &datacenter);
+        let turns = server.unreplicated::<Turns>();
+        let encoded = turns.run_for(octets.div_ceil(ROW_OCTETS), encode).await;
+        encoded.map_err(|error| without_results(WRITES, &error.to_string()))
     }
 }
 
@@ -177,7 +168,7 @@ pub(crate) fn without_results(writes: bool, reason: &str) -> MethodError {
 fn octets_of(results: &[Found]) -> usize {
     let mut octets = 0;
     let mut count = |more: usize| {
-        octets += ROW_OCTETS + more;
+        octets += RESULT_OCTETS + more;
         octets <= RESULTS_OCTETS_MAX
     };
     let _fits = results.iter().all(|found| match found {

@@ -28,7 +28,7 @@ const HERE_MAX: usize = 1;
 /// that server takes it.
 const THERE_MAX: usize = 4;
 /// Longest wait, after another server has carried a command out, until it is applied here too.
-const APPLIED_HERE: Duration = Duration::from_millis(100);
+pub(crate) const APPLIED_HERE: Duration = Duration::from_millis(100);
 
 type Outcomes = Vec<Result<Outcome, SubmitError>>;
 
