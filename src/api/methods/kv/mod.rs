@@ -175,10 +175,14 @@ pub(super) async fn prepare(operation: &Operation, server: &Server) -> Result<()
     if operation.verb == Verb::Lock {
         let (reader, key) = (&server.reader, &operation.key);
         let mut watcher = reader.watch(&LockDelays::one(key).into());
-        let delay = reader.state().keys.delays.get(key).map(|row| row.value);
-        if delay.is_some_and(|delay| delay <= SHORT_DELAY) {
-            drop(tokio::time::timeout(SHORT_DELAY_WAIT, watcher.changed()).await);
-        }
+        let delay = || reader.state().keys.delays.get(key).map(|row| row.value);
+        // The writer wakes after it has published: the first wake-up may be for the delay's beginning.
+        let ended = async {
+            while delay().is_some_and(|delay| delay <= SHORT_DELAY) {
+                watcher.changed().await;
+            }
+        };
+        drop(tokio::time::timeout(SHORT_DELAY_WAIT, ended).await);
     }
     Ok(())
 }
