@@ -1,10 +1,12 @@
 //! Reads time; the only place that does, so that tests can see where time enters.
 //!
 //! **Invariant**: timers, deadlines and leases run on the monotonic clock. The wall clock is only
-//! shown to people (SOA serial, log lines).
+//! shown to people (SOA serial, log lines, the history).
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
+
+use crate::types::Timestamp;
 
 /// The monotonic clock of async code; tests may pause it.
 #[expect(
@@ -35,6 +37,11 @@ pub fn since_epoch() -> Duration {
         .unwrap_or_default()
 }
 
+/// Reads the wall clock.
+pub fn timestamp() -> Timestamp {
+    Timestamp(since_epoch().as_millis().try_into().unwrap_or(u64::MAX))
+}
+
 /// A time of the wall clock as people read it. Displayed as RFC 3339 writes it, in UTC with
 /// milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,6 +62,12 @@ impl Utc {
             time: (seconds / 3_600 % 24, seconds / 60 % 60, seconds % 60),
             milliseconds: since_epoch.subsec_millis(),
         }
+    }
+
+    /// Gives the time of a timestamp, if that is known.
+    pub fn of(time: Timestamp) -> Option<Self> {
+        time.known()
+            .map(|it| Self::new(Duration::from_millis(it.0)))
     }
 
     /// As Go's `time.String` writes whole seconds: `2026-11-22 10:28:20 +0000 UTC`.

@@ -93,6 +93,12 @@ pub(super) async fn open(
     let peers = servers::peers(&membership.lan);
     let (writer, reader) = (server.writer, server.reader);
     let raft = raft::start(server.storage, writer, peers, metrics, &layers.back).await?;
+    leader::start_history(
+        membership.lan.clone(),
+        reader.clone(),
+        &raft,
+        &layers.middle,
+    );
     let others = client::other_servers(config, &membership.lan, metrics, &layers.middle);
     let api = Api::new(bounds, reader.clone(), raft.clone())
         .in_pools(Some(membership.clone()))

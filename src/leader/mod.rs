@@ -5,6 +5,7 @@
 //! | `nodes` | a node with `serfHealth` for each member |
 //! | `voters` | the servers of the pool in the Raft cluster |
 //! | `doubts` | unreachable agents out of the answers |
+//! | `history` | the time in commands, and each leadership in the history |
 //!
 //! A new duty implements `duty::Duty`, and gets a line in [`start`].
 
@@ -15,6 +16,7 @@ mod duty;
 mod entry;
 #[cfg(test)]
 mod fixture;
+mod history;
 mod members;
 mod nodes;
 mod plan;
@@ -23,6 +25,7 @@ mod voters;
 pub use self::config::{Autopilot, Config, OwnServer};
 pub use self::doubts::start_doubts;
 use self::duty::Duty as _;
+pub use self::history::start_history;
 pub use self::members::{Members, newest_kind};
 use crate::raft::Raft;
 use crate::store::Reader;

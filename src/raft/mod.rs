@@ -267,6 +267,17 @@ impl Raft {
         })
     }
 
+    /// Has this server, as the leader, put the time into commands whenever `rule` allows it. Only the
+    /// first rule counts; without one, commands get no time.
+    pub fn stamp_commands_if(&self, rule: impl Fn(&Status) -> bool + Send + Sync + 'static) {
+        self.node.core.stamp_rule.get_or_init(|| Box::new(rule));
+    }
+
+    /// Whether the rule of [`Raft::stamp_commands_if`] allows a time now.
+    pub fn stamps_commands(&self) -> bool {
+        self.node.core.stamps()
+    }
+
     /// Waits until what is applied here is as fresh as `consistency` asks for: stale reads at once;
     /// default ones as fresh as the leader is under its lease; consistent ones as fresh as the
     /// leader is after it has heard from a majority. Returns a position that is applied here.

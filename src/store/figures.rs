@@ -54,6 +54,9 @@ pub fn show(reader: &Reader, metrics: &Metrics) {
     show("session_octets", help, |it| {
         it.state().sessions.octets() as f64
     });
+    show("history_entries", "Changes that the history holds", |it| {
+        it.state().history.count() as f64
+    });
     show("prepared_queries", "Prepared queries", |it| {
         it.state().queries.count() as f64
     });

@@ -11,6 +11,7 @@ mod change;
 mod command;
 pub mod coordinate;
 pub mod figures;
+pub mod history;
 pub mod kv;
 pub mod query;
 mod reader;
@@ -35,7 +36,7 @@ use self::change::{At, Broken, PrefixShape, Stop};
 use self::session::SessionId;
 use self::stored::{Decoder, Record, StoredError};
 use self::table::AnyTable;
-use crate::types::Index;
+use crate::types::{Index, NodeName, Timestamp};
 
 pub use self::catalog::{open_client, open_server};
 pub use self::change::Names;
@@ -48,7 +49,7 @@ pub use self::writer::{Corrupt, Recovery, Writer};
 /// Newest kind of operation that this release can apply. Servers tell it to each other by gossip.
 ///
 /// Kinds count up, and no number is used twice. New tables and new operations take numbers from 16 on.
-pub const KIND_NEWEST: u16 = 21;
+pub const KIND_NEWEST: u16 = history::KIND_LEAD;
 
 /// All tables at one index. A clone shares the rows.
 #[derive(Clone, Debug, Default)]
@@ -64,6 +65,8 @@ pub struct State {
     pub sessions: session::Sessions,
     /// Prepared queries.
     pub queries: query::Queries,
+    /// The newest changes of the catalog and of the leadership.
+    pub history: history::History,
 }
 
 /// One change of one table.
@@ -87,6 +90,10 @@ pub enum Operation {
     /// Changes a prepared query.
     #[from]
     Query(query::Operation),
+    /// Gives the rest of its command a time, which the history needs.
+    Time(Timestamp),
+    /// Notes that this server leads in this term.
+    Lead(NodeName, u64),
 }
 
 /// The result of an operation that has one. Servers send it to each other: only append variants.
@@ -143,7 +150,14 @@ impl Operation {
             Self::Session(_) => session::KIND,
             Self::Transaction(_) => txn::KIND,
             Self::Query(operation) => operation.kind(),
+            Self::Time(_) => history::KIND_TIME,
+            Self::Lead(..) => history::KIND_LEAD,
         }
+    }
+
+    /// Whether a command of this kind can leave entries in the history.
+    fn is_recorded(kind: u16) -> bool {
+        catalog::Operation::KINDS.contains(&kind) || matches!(kind, txn::KIND | history::KIND_LEAD)
     }
 
     fn put_fields(&self, fields: &mut Record<'_>) {
@@ -155,6 +169,11 @@ impl Operation {
             Self::Session(operation) => fields.required(operation),
             Self::Transaction(steps) => fields.required(steps),
             Self::Query(operation) => operation.put_fields(fields),
+            Self::Time(time) => fields.required(time),
+            Self::Lead(leader, term) => {
+                fields.required(leader);
+                fields.required(term);
+            }
         }
     }
 
@@ -168,6 +187,8 @@ impl Operation {
             query::PUT | query::DELETE => {
                 query::Operation::take_fields(kind, fields).map(Self::Query)
             }
+            history::KIND_TIME => fields.required().map(Self::Time),
+            history::KIND_LEAD => Ok(Self::Lead(fields.required()?, fields.required()?)),
             _ => catalog::Operation::take_fields(kind, fields).map(Self::Catalog),
         }
     }
@@ -189,9 +210,12 @@ impl Operation {
         }
     }
 
-    /// Whether the operation can only refuse, and never changes anything.
-    fn is_guard(&self) -> bool {
-        matches!(self, Self::Catalog(catalog::Operation::Own(..)))
+    /// Whether the operation never changes the state.
+    fn is_inert(&self) -> bool {
+        matches!(
+            self,
+            Self::Time(_) | Self::Catalog(catalog::Operation::Own(..))
+        )
     }
 }
 
@@ -221,8 +245,9 @@ impl State {
             keys,
             sessions,
             queries,
+            history,
         } = self;
-        let single = [coordinates as &dyn AnyTable].into_iter();
+        let single = [coordinates as &dyn AnyTable, history].into_iter();
         single
             .chain(keys.tables())
             .chain(sessions.tables())
@@ -237,8 +262,9 @@ impl State {
             keys,
             sessions,
             queries,
+            history,
         } = self;
-        let single = [coordinates as &mut dyn AnyTable].into_iter();
+        let single = [coordinates as &mut dyn AnyTable, history].into_iter();
         single
             .chain(keys.tables_mut())
             .chain(sessions.tables_mut())
@@ -293,6 +319,13 @@ impl State {
                 let results = txn::apply(self, steps, published, changes).map_err(Stop::widen)?;
                 return Ok(Some(Reply::Transaction(results)));
             }
+            Operation::Time(time) => changes.catalog.time = time,
+            Operation::Lead(leader, term) => {
+                self.history.lead((leader, term), changes.catalog.time, at);
+            }
+        }
+        for transition in changes.catalog.transitions.drain(..) {
+            self.history.react(&transition, changes.catalog.time, at);
         }
         for event in changes.catalog.events.drain(..) {
             self.react(&event, at);
@@ -344,4 +377,11 @@ impl State {
 struct Changes {
     catalog: catalog::Changes,
     names: Vec<Names>,
+}
+
+impl Changes {
+    /// Forgets the time of the command before.
+    fn begin_command(&mut self) {
+        self.catalog.time = Timestamp::default();
+    }
 }

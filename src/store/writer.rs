@@ -129,8 +129,9 @@ impl Writer {
             return Err(corrupt(index, what));
         }
         self.state.applied = index;
+        changes.begin_command();
         // One operation refuses before it changes anything; several need a way back.
-        let changing = command.operations.iter().skip_while(|it| it.is_guard());
+        let changing = command.operations.iter().skip_while(|it| it.is_inert());
         let steps: usize = changing.map(Operation::steps).sum();
         let before = (steps > 1).then(|| self.state.clone());
         let (noted, mut replies) = (changes.names.len(), Vec::new());

@@ -154,6 +154,20 @@ pub struct Check {
 }
 
 impl Check {
+    /// Gives the text that explains the status: the output, or the reason of a maintenance.
+    pub fn reason(&self) -> &str {
+        if self.is_maintenance() {
+            self.notes.trim()
+        } else {
+            self.output.trim()
+        }
+    }
+
+    /// Whether this is the check that the servers keep on each member.
+    pub fn is_serf_health(&self) -> bool {
+        self.id.as_str().eq_ignore_ascii_case(SERF_HEALTH)
+    }
+
     /// Whether this check exists because its node or service is in maintenance.
     pub fn is_maintenance(&self) -> bool {
         let id = self.id.as_str();

@@ -23,6 +23,7 @@ mod node;
 mod rest;
 mod service;
 mod short;
+mod timestamp;
 
 pub use address::{Address, AddressError};
 pub use check::{
@@ -44,3 +45,4 @@ pub use service::{
     SERVERS_SERVICE, Service, TaggedAddress, TaggedAddresses, Weights, WeightsError,
 };
 pub use short::ShortText;
+pub use timestamp::Timestamp;

@@ -24,10 +24,10 @@ use crate::clock;
 use crate::gossip::pool::Pool;
 use crate::gossip::swim::{Verdict, WitnessInput};
 use crate::raft::{ProposeError, Raft};
-use crate::store::catalog::{NodeEntry, Operation};
+use crate::store::catalog::Operation;
 use crate::store::{Command, Reader};
 use crate::task::Tasks;
-use crate::types::{MemberStatus, NodeName, RequestContext, SERF_HEALTH, Status};
+use crate::types::{MemberStatus, NodeName, RequestContext};
 
 /// Time between two reviews of the doubted nodes by the leader.
 const REVIEW: Duration = Duration::from_millis(100);
@@ -146,7 +146,7 @@ impl<P: Witness> Doubter<P> {
                 // The leader cannot ping itself, and is reachable since it leads.
                 Some(MemberStatus::Alive) => *name == self.config.node.name,
                 // Until the check is critical, only the doubt keeps the instances out.
-                Some(_) => is_critical(entry),
+                Some(_) => entry.has_failed(),
                 None => true,
             };
             if is_settled {
@@ -217,11 +217,6 @@ async fn next_batch<T: Clone>(receiver: &mut broadcast::Receiver<T>) -> Option<V
     };
     let others = (0..receiver.len()).filter_map(|_| receiver.try_recv().ok());
     Some(std::iter::once(first).chain(others).collect())
-}
-
-fn is_critical(entry: &NodeEntry) -> bool {
-    let health = SERF_HEALTH.parse().ok().and_then(|id| entry.check(&id));
-    health.is_some_and(|health| health.check.status == Status::Critical)
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ pub(super) mod timers;
 
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,7 +17,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use self::timers::Timers;
-use crate::store::Outcome;
+use crate::clock;
+use crate::store::{Outcome, stored};
 use crate::types::Index;
 
 use super::log_store::Condition;
@@ -28,6 +29,9 @@ use super::types::{Proposal, ServerId, Types};
 
 /// openraft, with this program's state machine.
 pub(super) type Library = openraft::Raft<Types, StateMachine>;
+
+/// Says whether all servers of a cluster can read the time in a command.
+type StampRule = Box<dyn Fn(&Status) -> bool + Send + Sync>;
 
 /// The reason why a submitted command has no outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,6 +59,7 @@ pub(super) struct Core {
     pub(super) deadline: Duration,
     /// Whether this server is about to leave the cluster for good.
     pub(super) leaving: Arc<AtomicBool>,
+    pub(super) stamp_rule: Arc<OnceLock<StampRule>>,
     pub(super) log: watch::Receiver<Condition>,
     pub(super) recall: Arc<recall::Recall>,
     /// When this server last heard from a leader.
@@ -104,7 +109,11 @@ impl Core {
             return vec![Err(SubmitError::NoRoom); count];
         }
         let mut results = Vec::with_capacity(count);
-        let commands = commands.into_iter().map(Proposal);
+        let time = self.stamps().then(clock::timestamp);
+        let commands = commands.into_iter().map(move |command| match time {
+            Some(time) => Proposal(stored::stamp(command, time)),
+            None => Proposal(command),
+        });
         let collect = async {
             let Ok(mut written) = self.library.client_write_many(commands).await else {
                 results.resize(count, Err(SubmitError::Stopped));
@@ -124,6 +133,12 @@ impl Core {
         }
         results.resize(count, Err(SubmitError::Unknown));
         results
+    }
+
+    /// Whether commands get their time here.
+    pub(super) fn stamps(&self) -> bool {
+        let status = Arc::clone(&self.status.borrow());
+        self.stamp_rule.get().is_some_and(|rule| rule(&status))
     }
 
     /// Waits until `index` is applied here.

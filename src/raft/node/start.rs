@@ -148,6 +148,7 @@ async fn open(
         hold: config.hold,
         deadline: config.bounds.deadline,
         leaving: Arc::default(),
+        stamp_rule: Arc::default(),
         log: log.condition(),
         recall: Arc::new(recall),
         heard: Arc::default(),

@@ -3,7 +3,7 @@
 use super::edit::{Broken, Changes, Edit};
 use super::operation::{Deregistration, Operation, Refusal, Registration};
 use super::state::{Catalog, NodeEntry};
-use crate::types::{Check, CheckId, Index, NodeId, NodeName, SERF_HEALTH, Service, Status};
+use crate::types::{Check, Index, NodeId, NodeName, Service};
 
 type Stop = crate::store::change::Stop<Refusal>;
 
@@ -146,20 +146,13 @@ fn validate_owner(
 ) -> Result<(), Refusal> {
     let itself = id.is_none() || owner.node.id == id;
     let nameless = owner.node.id.is_none() && !renames;
-    if itself || nameless || is_dead(owner) {
+    if itself || nameless || owner.has_failed() {
         return Ok(());
     }
     Err(Refusal::NodeNameTaken {
         name: name.to_string(),
         owner: owner.node.id.map(|id| id.to_string()).unwrap_or_default(),
     })
-}
-
-/// Whether the gossip pool has lost the node's agent.
-fn is_dead(entry: &NodeEntry) -> bool {
-    let serf: Result<CheckId, _> = SERF_HEALTH.parse();
-    let check = serf.ok().and_then(|id| entry.check(&id));
-    check.is_some_and(|entry| entry.check.status == Status::Critical)
 }
 
 /// Whether each check's service is there, or comes with the same registration.

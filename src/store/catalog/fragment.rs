@@ -13,7 +13,7 @@ use std::sync::Arc;
 use imbl::OrdSet;
 
 use crate::types::{
-    Address, Check, CheckId, Index, Node, NodeName, Service, ServiceId, ServiceName,
+    Address, Check, CheckId, Index, Node, NodeName, Service, ServiceId, ServiceName, Timestamp,
 };
 
 use super::instance::{CheckEntry, CheckSummary, Instance, distinct};
@@ -128,6 +128,7 @@ impl Fragment {
             _ => {}
         }
         let entry = CheckEntry {
+            since: Timestamp::default(),
             check,
             create_index: stamps.create,
             modify_index: stamps.modify,

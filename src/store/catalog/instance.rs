@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::types::{Check, Index, NodeName, Service, Status};
+use crate::types::{Check, Index, NodeName, Service, Status, Timestamp};
 
 /// A service instance with its checks.
 #[derive(Clone, Debug)]
@@ -38,6 +38,19 @@ pub struct CheckEntry {
     pub create_index: Index,
     /// Index that last changed it.
     pub modify_index: Index,
+    /// When it got its status; unknown if that was before the history began.
+    pub since: Timestamp,
+}
+
+impl CheckEntry {
+    /// Picks the worst check that does not pass. Of equally bad ones, a dead agent and a maintenance go first.
+    pub(super) fn worst<'a>(checks: impl IntoIterator<Item = &'a Arc<Self>>) -> Option<&'a Self> {
+        let checks = checks.into_iter().map(AsRef::as_ref);
+        let failing = checks.filter(|entry| entry.check.status != Status::Passing);
+        failing.max_by_key(|Self { check, .. }| {
+            (check.status, check.is_serf_health(), check.is_maintenance())
+        })
+    }
 }
 
 /// The combined status of several checks.

@@ -25,6 +25,7 @@ mod size;
 mod slot;
 mod subset;
 mod tally;
+mod transition;
 mod view;
 
 #[cfg(test)]
@@ -37,3 +38,4 @@ pub use self::instance::{CheckEntry, Instance};
 pub use self::keys::WatchKey;
 pub use self::operation::{Deregistration, Operation, Refusal, Registration};
 pub use self::state::{Catalog, NodeEntry, ServiceEntry};
+pub(super) use self::transition::{Transition, Versions};

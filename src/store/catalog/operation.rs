@@ -37,6 +37,8 @@ impl Operation {
     const WITH_REST: u16 = 4;
     const OWN: u16 = 5;
     const DOUBT: u16 = 6;
+    /// All kinds.
+    pub(in crate::store) const KINDS: [u16; 5] = [1, 2, Self::WITH_REST, Self::OWN, Self::DOUBT];
 
     /// Whether it is left out whole where the newest kind that all servers know is `newest`.
     pub fn is_beyond(&self, newest: u16) -> bool {

@@ -14,7 +14,8 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 
 use crate::types::{
-    CheckId, Index, Node, NodeId, NodeName, Rest, Service, ServiceId, ServiceName, Status,
+    CheckId, Index, Node, NodeId, NodeName, Rest, SERF_HEALTH, Service, ServiceId, ServiceName,
+    Status,
 };
 
 use super::instance::{CheckEntry, CheckSummary, Instance};
@@ -140,6 +141,20 @@ impl NodeEntry {
     pub fn owner_of(&self, entry: &CheckEntry) -> Option<&Arc<Instance>> {
         let service = entry.check.service_id.as_ref();
         service.and_then(|id| self.instance(id))
+    }
+    /// Whether the gossip pool has lost the node's agent.
+    pub fn has_failed(&self) -> bool {
+        let health = SERF_HEALTH.parse().ok().and_then(|id| self.check(&id));
+        health.is_some_and(|entry| entry.check.status == Status::Critical)
+    }
+    /// Finds the node's own check that explains best why it is not passing.
+    pub fn fault(&self) -> Option<&CheckEntry> {
+        CheckEntry::worst(self.node_checks())
+    }
+    /// Finds that check for an instance on this node: the node's, unless one of its own is worse.
+    pub fn fault_of<'a>(&'a self, instance: &'a Instance) -> Option<&'a CheckEntry> {
+        let both = [CheckEntry::worst(&instance.checks), self.fault()];
+        both.into_iter().flatten().max_by_key(|it| it.check.status)
     }
     /// One check.
     pub fn check(&self, id: &CheckId) -> Option<&Arc<CheckEntry>> {

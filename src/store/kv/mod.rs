@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use self::operation::{Operation, Refusal, Verb};
-use super::change::At;
+use super::change::{At, Names};
 use super::session::{Behavior, Session, SessionId, Sessions};
 use super::stored::{Decoder, Encoder, Stored, StoredError, record};
 use super::table::{AnyTable, Row, Table, Value, row_octets};
@@ -26,6 +26,8 @@ pub(super) const KIND_END_DELAYS: u16 = 17;
 
 /// Entries by key. Tombstones keep a deletion from moving the index of other keys and prefixes.
 pub type Entries = Table<16, Entry, 2_048>;
+/// Finds the keys of a session: a name is the session's id, followed by the key.
+type Locks = Table<17, ()>;
 /// The lock-delays that are in force, by key, each with its whole length.
 pub type LockDelays = Table<18, Duration>;
 
@@ -34,8 +36,7 @@ pub type LockDelays = Table<18, Duration>;
 pub struct Keys {
     /// The keys.
     pub entries: Entries,
-    /// Finds the keys of a session: a name is the session's id, followed by the key.
-    locks: Table<17, ()>,
+    locks: Locks,
     /// The keys that nobody can lock yet.
     pub delays: LockDelays,
 }
@@ -70,6 +71,17 @@ impl Keys {
     /// Counts the locked keys.
     pub fn lock_count(&self) -> usize {
         self.locks.count()
+    }
+
+    /// Lists the locked keys, each behind the id of its session.
+    pub fn locks(&self) -> impl Iterator<Item = (&str, &str)> {
+        let names = self.locks.list("");
+        names.filter_map(|(name, _)| name.split_at_checked(uuid::fmt::Hyphenated::LENGTH))
+    }
+
+    /// Names all locks, for a long poll.
+    pub fn scope_of_locks() -> Names {
+        Locks::below("")
     }
 
     /// Estimates by how many octets `operation` would make the entries grow.

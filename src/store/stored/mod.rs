@@ -17,6 +17,7 @@ mod octets;
 use bytes::Bytes;
 
 use super::{Command, KIND_NEWEST, Operation};
+use crate::types::Timestamp;
 
 pub(super) use octets::{Decoder, Encoder, Record, Stored, numbered, record, stored_as};
 
@@ -69,15 +70,40 @@ impl StoredError {
 /// # Panics
 /// The command takes more than 4 GiB, which the bounds on requests rule out.
 pub fn encode(command: &Command) -> Bytes {
-    let mut out = Encoder::default();
+    frame(command.kind(), |out| {
+        out.raw(&command.request.to_le_bytes());
+        for operation in &command.operations {
+            operation.put(out);
+        }
+    })
+}
 
+/// Puts `time` before the operations of a stored command, if the history records its kind.
+///
+/// The operations are not decoded. Octets that are no command stay as they are.
+pub fn stamp(command: Bytes, time: Timestamp) -> Bytes {
+    let opened = open(&command).ok();
+    let parts = opened
+        .filter(|(kind, _)| Operation::is_recorded(*kind))
+        .and_then(|(kind, body)| Some((kind, body.split_at_checked(size_of::<u128>())?)));
+    let Some((kind, (request, operations))) = parts else {
+        return command;
+    };
+    let time = Operation::Time(time);
+    frame(kind.max(time.kind()), |out| {
+        out.raw(request);
+        time.put(out);
+        out.raw(operations);
+    })
+}
+
+/// Makes the frame around the body that `fill` writes.
+fn frame(kind: u16, fill: impl FnOnce(&mut Encoder)) -> Bytes {
+    let mut out = Encoder::default();
     out.raw(&FORMAT.to_le_bytes());
-    out.raw(&command.kind().to_le_bytes());
+    out.raw(&kind.to_le_bytes());
     out.raw(&[0; 4]);
-    out.raw(&command.request.to_le_bytes());
-    for operation in &command.operations {
-        operation.put(&mut out);
-    }
+    fill(&mut out);
     let mut octets = out.into_octets();
     let length = u32::try_from(octets.len() - HEAD_OCTETS);
     let length = length.expect("requests are bounded far below 4 GiB");

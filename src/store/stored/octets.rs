@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::types::Index;
+use crate::types::{Index, Timestamp};
 
 use super::StoredError;
 
@@ -367,6 +367,7 @@ impl<const N: usize> Stored for [u8; N] {
 stored_as!(u128, [u8; 16], |it| it.to_le_bytes(), Self::from_le_bytes);
 stored_as!(f64, [u8; 8], |it| it.to_le_bytes(), Self::from_le_bytes);
 stored_as!(Index, u64, |index| index.0, Self);
+stored_as!(Timestamp, u64, |time| time.0, Self);
 
 /// Octets with their length.
 impl Stored for Arc<[u8]> {

@@ -8,6 +8,7 @@ use crate::store::catalog::instance::{CheckEntry, CheckSummary, Instance, is_sam
 use crate::store::catalog::keyed::{ByCheckId, ById};
 use crate::store::catalog::pace::Pace;
 use crate::store::catalog::state::NodeEntry;
+use crate::store::catalog::transition::{Transition, Versions};
 use crate::types::{Check, CheckId, NodeName, Rest, Status};
 
 use super::{Broken, Edit, Touch};
@@ -39,7 +40,9 @@ impl Edit<'_> {
         let neighbour = old.as_ref().or_else(|| entry.checks().next());
         let known = neighbour.and_then(|neighbour| neighbour.check.rest.as_ref());
         Rest::share(&mut check.rest, known);
+        let unchanged = old.as_ref().filter(|old| old.check.status == check.status);
         let new = Arc::new(CheckEntry {
+            since: unchanged.map_or(self.changes.time, |old| old.since),
             check,
             create_index: old.as_ref().map_or(self.index, |old| old.create_index),
             modify_index: self.index,
@@ -77,6 +80,12 @@ impl Edit<'_> {
             && new.is_none_or(|new| new.check.status == Status::Critical)
         {
             self.lose_check(node, &old.check.id);
+        }
+        if old.map(|it| it.check.status) != new.map(|it| it.check.status) {
+            let (entry, versions) = (self.node(node)?, Versions::new(old, new));
+            let owner = versions.newest().and_then(|check| entry.owner_of(check));
+            let owner = owner.map(|instance| Arc::clone(&instance.service));
+            self.record(Transition::Check(entry.node.name.clone(), owner, versions));
         }
         let entry = self.node_mut(node)?;
         entry.checks_index = index;

@@ -6,6 +6,7 @@ use crate::store::catalog::instance::{CheckEntry, Instance, distinct, is_same_se
 use crate::store::catalog::keyed::{AddressEntry, ByCheckId, ById, ByOwner};
 use crate::store::catalog::keys::WatchKey;
 use crate::store::catalog::state::ServiceEntry;
+use crate::store::catalog::transition::{Transition, Versions};
 use crate::types::{Check, NodeName, Service, ServiceId};
 
 use super::{Broken, Edit, Touch};
@@ -49,6 +50,9 @@ impl Edit<'_> {
         self.state.tally.count_instance(&new.service, true);
         let entry = self.touch_host(node, checks)?;
         entry.instances.insert(ById(Arc::clone(&new)));
+        let versions = Versions::new(kept.map(|old| &old.service), Some(&new.service));
+        let transition = Transition::Instance(Arc::clone(&entry.node), versions);
+        self.record(transition);
         self.exchange(old.as_ref(), Some(&new), touch)
     }
 
@@ -64,7 +68,7 @@ impl Edit<'_> {
         if let Some(entry) = self.state.services.get(&service.name) {
             entry.share_parts(&mut service);
         }
-        let index = self.index;
+        let (index, since) = (self.index, self.changes.time);
         let mut checks: Vec<_> = checks
             .into_iter()
             .map(|mut check| {
@@ -74,6 +78,7 @@ impl Edit<'_> {
                     check,
                     create_index: index,
                     modify_index: index,
+                    since,
                 })
             })
             .collect();
@@ -95,6 +100,14 @@ impl Edit<'_> {
             modify_index: index,
         });
         entry.instances.insert(ById(Arc::clone(&new)));
+        let versions = Versions::new(None, Some(&new.service));
+        let transition = Transition::Instance(Arc::clone(&entry.node), versions);
+        self.record(transition);
+        // Most checks begin as critical, without a reason: that is no news.
+        for check in new.checks.iter().filter(|it| !it.check.reason().is_empty()) {
+            let (owner, versions) = (Arc::clone(&new.service), Versions::new(None, Some(check)));
+            self.record(Transition::Check(new.node.clone(), Some(owner), versions));
+        }
         self.exchange(None, Some(&new), touch)
     }
 
@@ -113,6 +126,9 @@ impl Edit<'_> {
         for check in &old.checks {
             entry.checks.remove(&check.check.id);
         }
+        let versions = Versions::new(Some(&old.service), None);
+        let transition = Transition::Instance(Arc::clone(&entry.node), versions);
+        self.record(transition);
         self.state.tally.count_instance(&old.service, false);
         for check in &old.checks {
             self.state.tally.count_check(check, false);

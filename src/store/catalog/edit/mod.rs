@@ -6,11 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::types::{CheckId, Index, NodeName, ServiceId, ServiceName};
+use crate::types::{CheckId, Index, NodeName, ServiceId, ServiceName, Timestamp};
 
 use super::instance::Instance;
 use super::keys::WatchKey;
 use super::state::{Catalog, NodeEntry, ServiceEntry};
+use super::transition::Transition;
 
 mod checks;
 mod instances;
@@ -23,6 +24,10 @@ pub(super) use crate::store::change::Broken;
 pub(in crate::store) struct Changes {
     /// Events of the last operation, to which the other tables have yet to react.
     pub(in crate::store) events: Vec<NodeEvent>,
+    /// Time of the command in hand, if it has one.
+    pub(in crate::store) time: Timestamp,
+    /// Changes of the last operation that the history has yet to take.
+    pub(in crate::store) transitions: Vec<Transition>,
     /// Reads that may see something new, some of them several times.
     pub(in crate::store) keys: Vec<WatchKey>,
     /// Nodes added, changed or removed.
@@ -102,6 +107,13 @@ impl Edit<'_> {
     fn lose_check(&mut self, node: &NodeName, id: &CheckId) {
         let event = NodeEvent::CheckLost(node.clone(), id.clone());
         self.changes.events.push(event);
+    }
+
+    /// Tells the history of a change, unless the command has no time.
+    fn record(&mut self, transition: Transition) {
+        if self.changes.time.known().is_some() {
+            self.changes.transitions.push(transition);
+        }
     }
 
     fn touch_check_table(&mut self) {

@@ -7,6 +7,7 @@ use crate::store::catalog::keyed::{AddressEntry, ById};
 use crate::store::catalog::keys::WatchKey;
 use crate::store::catalog::slot::Slot;
 use crate::store::catalog::state::{Catalog, NodeEntry};
+use crate::store::catalog::transition::{Transition, Versions};
 use crate::store::catalog::view::NodeView;
 use crate::types::{Index, Node, NodeName};
 
@@ -16,7 +17,7 @@ impl Edit<'_> {
     /// Adds a node that is not there.
     pub(in crate::store::catalog) fn add_node(&mut self, node: Node) {
         let name = node.name.clone();
-        self.insert_node(NodeEntry::new(node, self.slot_of(&name), self.index));
+        self.insert_node(None, NodeEntry::new(node, self.slot_of(&name), self.index));
         self.changes.keys.push(WatchKey::NodeChecks(name));
     }
 
@@ -27,11 +28,11 @@ impl Edit<'_> {
         if *entry.node == node {
             return Ok(());
         }
-        let mut entry = NodeEntry::clone(entry);
+        let (before, mut entry) = (Arc::clone(&entry.node), NodeEntry::clone(entry));
         self.unlist_node(&entry.node);
         entry.set_node(node, self.index);
         let hosted: Vec<_> = entry.instances().cloned().collect();
-        self.insert_node(entry);
+        self.insert_node(Some(&before), entry);
         for instance in hosted {
             self.touch_service(&instance.service.name, Touch::instances(false))?;
             self.mark(&instance);
@@ -46,7 +47,7 @@ impl Edit<'_> {
         node: Node,
     ) -> Result<(), Broken> {
         let mut entry = NodeEntry::clone(self.node(old)?);
-        let has_checks = !entry.checks.is_empty();
+        let (before, has_checks) = (Arc::clone(&entry.node), !entry.checks.is_empty());
         let (name, other_name) = (node.name.clone(), node.name != *old);
         self.state.nodes.remove(old);
         self.unlist_node(&entry.node);
@@ -70,7 +71,7 @@ impl Edit<'_> {
         let hosted: Vec<_> = entry.instances().cloned().collect();
         let moved: Vec<_> = hosted.iter().map(|old| renamed(old, &name)).collect();
         entry.instances = moved.iter().cloned().map(ById).collect();
-        self.insert_node(entry);
+        self.insert_node(Some(&before), entry);
         for (old, new) in hosted.iter().zip(&moved) {
             let touch = Touch::instances(!old.checks.is_empty());
             self.exchange(Some(old), Some(new), touch)?;
@@ -87,7 +88,13 @@ impl Edit<'_> {
         // Those of the instances have gone with them.
         for check in entry.node_checks() {
             self.state.tally.count_check(check, false);
+            // The member has left. Other checks go untold: a maintenance does not end here.
+            if check.check.is_serf_health() {
+                let versions = Versions::new(Some(check), None);
+                self.record(Transition::Check(entry.node.name.clone(), None, versions));
+            }
         }
+        self.record(Transition::Node(Versions::new(Some(&entry.node), None)));
         if entry.doubted {
             self.state.tally.count_doubted(false);
         }
@@ -114,6 +121,11 @@ impl Edit<'_> {
         let entry = self.node_mut(name)?;
         entry.doubted = doubted;
         let hosted: Vec<_> = entry.instances().cloned().collect();
+        // A doubt also ends when the node has failed, which the history has told.
+        if !entry.has_failed() {
+            let transition = Transition::Doubt(entry.node.name.clone(), doubted);
+            self.record(transition);
+        }
         for instance in hosted {
             self.touch_service(&instance.service.name, Touch::HEALTH)?;
             self.mark(&instance);
@@ -127,8 +139,9 @@ impl Edit<'_> {
         known.map_or_else(Arc::default, |entry| Arc::clone(&entry.slot))
     }
 
-    fn insert_node(&mut self, entry: NodeEntry) {
+    fn insert_node(&mut self, before: Option<&Arc<Node>>, entry: NodeEntry) {
         let node = Arc::clone(&entry.node);
+        self.record(Transition::Node(Versions::new(before, Some(&node))));
         self.state.list_node(&node);
         // An equal key in another spelling would stay.
         self.state.nodes.remove(&node.name);

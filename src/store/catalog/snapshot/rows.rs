@@ -131,6 +131,7 @@ pub(super) fn put_check(entry: &CheckEntry, fields: &mut Record<'_>) {
     fields.required(&entry.check);
     fields.required(&entry.create_index);
     fields.required(&entry.modify_index);
+    fields.field(&entry.since);
 }
 
 impl NodePart {
@@ -150,6 +151,7 @@ impl NodePart {
                     check: fields.required()?,
                     create_index: fields.required()?,
                     modify_index: fields.required()?,
+                    since: fields.field()?,
                 }),
                 number => return Err(StoredError::newer("kind of entry on a node", number)),
             })
