@@ -701,7 +701,8 @@ fn steady(text: &str) -> String {
     let serial = regex::Regex::new(r"hostmaster\.consul\. \d+").unwrap();
     let text = index.replace_all(text, "index N");
     let text = serial.replace_all(&text, "hostmaster.consul. TIME");
-    text.into_owned()
+    let time = regex::Regex::new(r"[\d-]{10}T[\d:]{8}Z").unwrap();
+    time.replace_all(&text, "TIME").into_owned()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -724,6 +725,10 @@ no   c     web-3  2001:db8::3     80    address is IPv6 but A was asked
 no   d     web-4  db.example.net  80    tag: no v1, it has no tags
 no   e     web-5  10.0.0.2        80    tag: no v1 among v2
 no   f     web-6  10.0.0.6        80    tag: no v1 among v2
+
+Node  ID     Check  Since                 Output
+a     web-1  http   TIME
+b     web-2  http   TIME
 
 Client              Status   Records  Octets  TC  Left out
 UDP without EDNS    NOERROR  1        55      no  nothing

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::connection::Connection;
 use super::table::{row, table};
-use super::text::{escape, escape_but_tabs};
+use super::text::{escape, escape_but_tabs, since};
 use super::{Exit, block_on, flags, print};
 use crate::client::explanation::{ClientAnswer, Explanation, Instances, Records};
 use crate::client::http::encode;
@@ -92,6 +92,21 @@ fn show_instances(instances: &Instances) {
         row![included, it.node, it.id, it.address, it.port, it.reason]
     }));
     print(&table(&rows));
+    let mut rows = vec![row!["Node", "ID", "Check", "Since", "Output"]];
+    rows.extend(instances.shown.iter().filter_map(|it| {
+        let check = it.check.as_ref()?;
+        let output = check.output.lines().next().unwrap_or_default();
+        Some(row![
+            it.node,
+            it.id,
+            check.id,
+            since(check.since.as_deref()),
+            output
+        ])
+    }));
+    if rows.len() > 1 {
+        print(&format!("\n{}", table(&rows)));
+    }
 }
 
 fn show_answers(answers: &[ClientAnswer]) {

@@ -8,6 +8,19 @@ use itertools::Itertools;
 
 use crate::log::is_effective;
 
+/// Leaves the fraction of a second out of a time in the form of RFC 3339, in UTC.
+pub(super) fn to_the_second(time: &str) -> String {
+    match time.split_once('.') {
+        Some((whole, _)) => format!("{whole}Z"),
+        None => time.to_owned(),
+    }
+}
+
+/// Shows the time at which something began.
+pub(super) fn since(time: Option<&str>) -> String {
+    time.map_or_else(|| "unknown".to_owned(), to_the_second)
+}
+
 /// `text` on one line: every control character in the form `\n` or `\u{1b}`, and so are the
 /// characters that break lines or turn the direction of writing.
 pub(super) fn escape(text: &str) -> Cow<'_, str> {

@@ -80,6 +80,22 @@ pub struct InstanceReport {
     pub included: bool,
     /// The record that it gives, or why it gives none.
     pub reason: String,
+    /// The check that keeps it out, or that warns.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub check: Option<CheckReport>,
+}
+
+/// A check that does not pass.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct CheckReport {
+    /// Its id on the node of the instance.
+    #[serde(rename = "ID")]
+    pub id: String,
+    /// The beginning of its output, or the reason of a maintenance.
+    pub output: String,
+    /// When it got its status (RFC 3339); `None` if the servers do not know that.
+    pub since: Option<String>,
 }
 
 /// The answer to one kind of client.

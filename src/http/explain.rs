@@ -1,16 +1,25 @@
 //! `/v1/dns/explain`: why a DNS question gets the answer that it gets.
 
+use std::collections::HashMap;
+use std::time::Duration;
+
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 
-use crate::dns::explain::Question;
-use crate::types::RequestContext;
+use crate::api::methods::health::ServiceNodes;
+use crate::api::wire::ServiceRequest;
+use crate::api::wire::json::time;
+use crate::dns::explain::{Explanation, Question};
+use crate::types::{Consistency, RequestContext};
 
-use super::Shared;
 use super::error::ApiError;
 use super::json::Json;
 use super::query::Query;
 use super::routes::Routes;
+use super::{App, Shared};
+
+/// Longest wait of a client agent for the times of checks.
+const TIMES_WAIT: Duration = Duration::from_secs(1);
 
 /// Adds the paths of this group.
 pub(crate) fn routes(routes: Routes) -> Routes {
@@ -46,6 +55,51 @@ async fn explain(
         let runtime = tokio::runtime::Handle::current();
         runtime.block_on(explainer.explain(&question))
     });
-    let explanation = turn.await?;
+    let mut explanation = turn.await?;
+    if app.api.known_servers().is_some() {
+        // The explanation must come also while no server answers.
+        let added = add_times(&app, context, &mut explanation);
+        drop(tokio::time::timeout(TIMES_WAIT, added).await);
+    }
     Ok(Json(explanation).into_response())
+}
+
+/// Asks a server since when the checks of an explanation fail: the views of a client agent lack that.
+async fn add_times(
+    app: &App,
+    context: RequestContext,
+    explanation: &mut Explanation,
+) -> Option<()> {
+    let instances = &mut explanation.instances.as_mut()?.shown;
+    instances.iter().find(|instance| instance.check.is_some())?;
+    let request = ServiceRequest {
+        service_name: explanation.service.as_deref()?.into(),
+        doubted: true,
+        ..ServiceRequest::default()
+    };
+    let context = RequestContext {
+        consistency: Consistency::Stale,
+        index: None,
+        ..context
+    };
+    let answer = app
+        .api
+        .read::<ServiceNodes>(&context, &request)
+        .await
+        .ok()?;
+    let times = answer.encode(&app.turns, |rows| {
+        let checks = rows.flat_map(|row| row.checks.into_iter().flatten());
+        let times = checks.map(|it| ((it.node.into(), it.id.into()), time(&it.since)));
+        times.filter(|(_, time)| time.is_some()).collect()
+    });
+    let times: HashMap<(String, String), _> = times.await.ok()?;
+    for instance in instances {
+        if let Some(check) = &mut instance.check {
+            check.since = times
+                .get(&(instance.node.clone(), check.id.clone()))
+                .cloned()
+                .flatten();
+        }
+    }
+    Some(())
 }

@@ -15,7 +15,8 @@ use crate::types::{Datacenter, NodeName, Status, StatusError};
 #[derive(Debug)]
 pub(crate) struct ServiceNodes {
     service: OneService,
-    /// Whether instances on doubted nodes are marked; else they are left out where others pass.
+    /// Whether the caller is herald. It gets instances on doubted nodes with a mark, and the time of
+    /// each instance's fault. Others get those instances only where no other one passes.
     marks_doubted: bool,
 }
 
@@ -61,9 +62,17 @@ impl Read for ServiceNodes {
         let hides = !self.marks_doubted && hides_doubted(state, rows());
         let shown = rows().filter(move |(node, _)| !(hides && node.doubted));
         let shown = selection.in_order(state, shown, |(node, _)| node);
-        shown.map(|(node, instance)| CheckServiceNode {
-            doubted: self.marks_doubted && node.doubted,
-            ..CheckServiceNode::new(node, instance, datacenter)
+        shown.map(|(node, instance)| {
+            let mut row = CheckServiceNode::new(node, instance, datacenter);
+            if self.marks_doubted {
+                row.doubted = node.doubted;
+                if let Some(fault) = node.fault_of(instance) {
+                    let checks = row.checks.iter_mut().flatten();
+                    let same = checks.filter(|check| check.id == fault.check.id.as_str());
+                    same.for_each(|check| check.since = fault.since.0);
+                }
+            }
+            row
         })
     }
 

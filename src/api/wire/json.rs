@@ -17,7 +17,9 @@ use serde_json::Value;
 
 use super::record::is_zero;
 use super::value::{Blob, Map, Part, Raw};
+use crate::clock::Utc;
 use crate::msgpack::{ReadError, Reader, Writer};
+use crate::types::Timestamp;
 
 /// Leaves out a field that only the agent RPC has.
 pub(crate) fn hidden<T>(_: &T) -> Option<()> {
@@ -45,6 +47,11 @@ pub(crate) fn duration(nanoseconds: &i64) -> Option<String> {
     Some(crate::types::duration::format(Duration::from_nanos(
         nanoseconds,
     )))
+}
+
+/// Shows milliseconds since 1970 as RFC 3339 writes a time, and leaves out zero.
+pub(crate) fn time(milliseconds: &u64) -> Option<String> {
+    Utc::of(Timestamp(*milliseconds)).map(|time| time.to_string())
 }
 
 /// Shows the fields of a mesh proxy that are set.

@@ -25,13 +25,13 @@ record! {
 record! {
     /// A node with everything on it.
     NodeInfo<'a> {
-        "Address" address: Text<'a>,
-        "Checks" checks: Option<Vec<HealthCheck<'a>>>,
         "ID" id: Text<'a>,
-        "Meta" meta: Option<Map<'a, Text<'a>>>,
         "Node" node: Text<'a>,
-        "Services" services: Option<Vec<NodeService<'a>>>,
+        "Address" address: Text<'a>,
         "TaggedAddresses" tagged_addresses: Option<Map<'a, Text<'a>>>,
+        "Meta" meta: Option<Map<'a, Text<'a>>>,
+        "Services" services: Option<Vec<NodeService<'a>>> => list,
+        "Checks" checks: Option<Vec<HealthCheck<'a>>> => list,
     }
 }
 
@@ -51,6 +51,8 @@ record! {
         "Interval" interval: Text<'a> [later] => omit_zero,
         "Timeout" timeout: Text<'a> [later] => omit_zero,
         "ExposedPort" exposed_port: i64 [later] => omit_zero,
+        // When a check that does not pass got its status. Told to agents of herald, which ask for it.
+        "Since" since: u64 [later] => hidden,
         "Definition" definition: HealthCheckDefinition<'a>,
         "CreateIndex" create_index: u64,
         "ModifyIndex" modify_index: u64,
@@ -217,7 +219,7 @@ pub(super) fn id_of<'a>(id: Option<NodeId>) -> Text<'a> {
 }
 
 /// Metadata; nil where there is none.
-pub(super) fn meta_of(meta: &Meta) -> Option<Map<'_, Text<'_>>> {
+pub(crate) fn meta_of(meta: &Meta) -> Option<Map<'_, Text<'_>>> {
     let pairs = meta.iter().map(|(key, value)| (key.into(), value.into()));
     let pairs: Vec<_> = pairs.collect();
     (!pairs.is_empty()).then_some(Map(pairs))

@@ -31,6 +31,7 @@ pub(crate) fn record(
             "" => describe(named),
             "list" | "omit_zero" | "omit_empty" => without_null(describe(named)),
             "duration" => String::schema(named),
+            "time" => json!({"type": "string", "format": "date-time"}),
             "proxy" | "filled_proxy" => json!({"type": "object"}),
             _ => panic!("the rule {rule} has no schema"),
         };

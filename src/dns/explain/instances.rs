@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use crate::clock::Utc;
 use crate::store::catalog::index::{Exclusion, Family, InstanceView, Target, eligibility};
 use crate::store::catalog::{Catalog, CheckEntry, Instance, NodeEntry};
 use crate::types::{NODE_MAINTENANCE, ServiceName, Status};
@@ -14,7 +15,7 @@ use crate::types::{NODE_MAINTENANCE, ServiceName, Status};
 use super::super::encode::rtype;
 use super::super::settings::Settings;
 use super::rule::NamedService;
-use super::{INSTANCES_MAX, InstanceReport, Instances, cut, dotted};
+use super::{CheckReport, INSTANCES_MAX, InstanceReport, Instances, cut, dotted};
 
 /// Most checks that are named for one instance.
 const CHECKS_MAX: usize = 8;
@@ -117,7 +118,13 @@ impl Candidate<'_> {
         } else {
             &service.address
         };
+        let check = self.node.fault_of(self.instance).map(|entry| CheckReport {
+            id: entry.check.id.to_string(),
+            output: cut(entry.check.reason().to_owned()),
+            since: Utc::of(entry.since).map(|time| time.to_string()),
+        });
         InstanceReport {
+            check,
             node: self.node.node.name.to_string(),
             id: service.id.to_string(),
             address: cut(address.to_string()),

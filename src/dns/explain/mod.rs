@@ -25,7 +25,7 @@ use super::slow::Help;
 use super::tools::{Client, Context, Tools};
 
 pub use crate::client::explanation::{
-    ClientAnswer, Explanation, InstanceReport, Instances, Records, Ttl,
+    CheckReport, ClientAnswer, Explanation, InstanceReport, Instances, Records, Ttl,
 };
 
 /// Most instances that are listed one by one.
