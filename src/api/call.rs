@@ -19,7 +19,8 @@ use crate::gossip::membership::Membership;
 use crate::metrics::Metrics;
 use crate::raft::Raft;
 use crate::store;
-use crate::store::{Reader, Writer};
+use crate::store::catalog::WatchKey;
+use crate::store::{Reader, Scope, State, Writer};
 use crate::task::Tasks;
 use crate::types::{Consistency, Datacenter, RequestContext};
 
@@ -228,6 +229,11 @@ impl Api {
         }
     }
 
+    /// Whether this is a client agent whose servers may be Consul's.
+    pub(super) fn asks_consul(&self) -> bool {
+        self.remote().is_some_and(Remote::asks_consul)
+    }
+
     fn remote(&self) -> Option<&Remote> {
         match &self.role {
             Role::Server(_) => None,
@@ -328,7 +334,11 @@ async fn forward_read<M: Read>(
     request: &[u8],
 ) -> Result<(RowSource, ReadMeta), MethodError> {
     if method.consul_cannot_select() && remote.asks_consul() {
-        let (state, meta) = remote.all_instances(context).await?;
+        let mut sees_checks = false;
+        for scope in method.scopes(&State::default()) {
+            sees_checks |= scope.into() == Scope::from(WatchKey::Checks);
+        }
+        let (state, meta) = remote.all_instances(context, sees_checks).await?;
         return Ok((RowSource::State(Arc::new(state)), meta));
     }
     let octets = remote.read(context, M::METHOD, request).await?;

@@ -13,7 +13,7 @@ const NO_MESH: &str = "herald has no service mesh";
 const NO_PEERING: &str = "herald has no cluster peering";
 
 /// Paths, each with all below it, and why there is nothing. A new route must remove its line.
-const ABSENT: [(&str, &str); 19] = [
+const ABSENT: [(&str, &str); 22] = [
     ("/v1/acl", NO_ACL),
     ("/v1/agent/token", NO_ACL),
     ("/v1/snapshot", "herald does not hand out snapshots yet"),
@@ -27,10 +27,6 @@ const ABSENT: [(&str, &str); 19] = [
         "/v1/agent/metrics/stream",
         "herald does not stream its metrics yet",
     ),
-    (
-        "/v1/internal/ui",
-        "herald does not serve the data of Consul's own web page yet",
-    ),
     ("/v1/agent/connect", NO_MESH),
     ("/v1/catalog/gateway-services", NO_MESH),
     ("/v1/config", NO_MESH),
@@ -38,6 +34,10 @@ const ABSENT: [(&str, &str); 19] = [
     ("/v1/discovery-chain", NO_MESH),
     ("/v1/health/connect", NO_MESH),
     ("/v1/health/ingress", NO_MESH),
+    ("/v1/internal/ui/gateway-intentions", NO_MESH),
+    ("/v1/internal/ui/gateway-services-nodes", NO_MESH),
+    ("/v1/internal/ui/service-topology", NO_MESH),
+    ("/v1/internal/ui/exported-services", NO_PEERING),
     ("/v1/exported-services", NO_PEERING),
     ("/v1/imported-services", NO_PEERING),
     ("/v1/peering", NO_PEERING),

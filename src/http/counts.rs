@@ -167,7 +167,7 @@ fn group(path: &str) -> &'static str {
         ("v1", "txn") => "txn",
         ("v1", "operator") => "operator",
         ("v1", "status") => "status",
-        ("ui", _) => "ui",
+        ("v1", "internal") | ("ui", _) => "ui",
         _ => "other",
     }
 }

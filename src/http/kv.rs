@@ -13,7 +13,7 @@ use super::Shared;
 use super::error::ApiError;
 use super::extract::{Octets, Tail};
 use super::json::{self, Json};
-use super::query::{Query, cut, parse_bool};
+use super::query::{Query, parse_bool};
 use super::read::Get;
 use super::reply;
 use super::routes::Routes;
@@ -133,8 +133,8 @@ async fn write(
     let entry = KeyRecord {
         key: key.as_str().into(),
         value: Blob(value.into()),
-        flags: number(&query, "flags")?,
-        modify_index: number(&query, "cas")?,
+        flags: query.number("flags")?,
+        modify_index: query.number("cas")?,
         session: session.unwrap_or_default().into(),
         ..KeyRecord::default()
     };
@@ -170,7 +170,7 @@ async fn delete(
     let verb = verb(&query, &conditions[..if is_off { 1 } else { 2 }])?;
     let entry = KeyRecord {
         key: key.into(),
-        modify_index: number(&query, "cas")?,
+        modify_index: query.number("cas")?,
         ..KeyRecord::default()
     };
     apply(&app, &context, verb.unwrap_or(Verb::Delete), entry)
@@ -204,16 +204,4 @@ fn verb(query: &Query, choices: &[(&str, Verb)]) -> Result<Option<Verb>, ApiErro
         ApiError::bad_request(format!("Conflicting flags: {}", pairs.join("&")))
     })?;
     Ok(choice.map(|(_, verb)| *verb))
-}
-
-/// Reads a parameter of digits alone; 0 if it is missing.
-fn number(query: &Query, name: &str) -> Result<u64, ApiError> {
-    let text = query.get(name).unwrap_or("0");
-    let number = text.parse().ok().filter(|_| !text.starts_with('+'));
-    number.ok_or_else(|| {
-        let (text, most) = (cut(text), u64::MAX);
-        ApiError::bad_request(format!(
-            "Invalid {name} {text}: expected a number from 0 to {most}"
-        ))
-    })
 }

@@ -44,6 +44,7 @@ mod arbitrary;
 mod body;
 mod catalog;
 mod connection;
+mod console;
 mod coordinate;
 mod counts;
 
@@ -80,6 +81,7 @@ use routes::{Group, Routes};
 /// the resource on which its callers need rights.
 const GROUPS: &[Group] = &[
     (catalog::routes, None),
+    (console::routes, None),
     (coordinate::routes, None),
     (health::routes, None),
     (kv::routes, None),

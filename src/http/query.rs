@@ -47,6 +47,21 @@ impl Query {
         self.get(name).is_some()
     }
 
+    /// Reads a parameter of digits alone; 0 if it is missing.
+    ///
+    /// # Errors
+    /// 400.
+    pub(crate) fn number(&self, name: &str) -> Result<u64, ApiError> {
+        let text = self.get(name).unwrap_or("0");
+        let number = text.parse().ok().filter(|_| !text.starts_with('+'));
+        number.ok_or_else(|| {
+            let (text, most) = (cut(text), u64::MAX);
+            ApiError::bad_request(format!(
+                "Invalid {name} {text}: expected a number from 0 to {most}"
+            ))
+        })
+    }
+
     /// A switch: absent or `0`, `f`, `false` is off; present without a value, or `1`, `t`, `true`
     /// is on (any usual spelling).
     ///

@@ -1,5 +1,7 @@
 //! Fetches a part of the catalog from the servers.
 
+use futures_util::future::select_all;
+
 use super::Remote;
 use crate::api::methods::{catalog, health, internal};
 use crate::api::wire::{NodeRequest, QueryMeta, Rows, decode, encode, read_answer};
@@ -30,23 +32,29 @@ impl<'a> Excerpt<'a> {
 }
 
 impl Remote {
-    /// Fetches the whole catalog, with the index and the long poll of its services and nodes alone:
-    /// checks change too often to fetch everything for each.
+    /// Fetches the whole catalog, with the index and the long poll of its services and nodes. Checks
+    /// change too often to fetch everything for each, unless the read `sees_checks`.
     pub(in crate::api) async fn all_instances(
         &self,
         context: &RequestContext,
+        sees_checks: bool,
     ) -> Result<(State, ReadMeta), MethodError> {
         let at_once = RequestContext {
             index: None,
             ..context.clone()
         };
-        let (services, nodes) = (catalog::ListServices::METHOD, catalog::ListNodes::METHOD);
-        let (first, other) = tokio::select! {
-            index = self.index_of(context, services) => (index?, nodes),
-            index = self.index_of(context, nodes) => (index?, services),
-        };
+        let mut methods = vec![catalog::ListServices::METHOD, catalog::ListNodes::METHOD];
+        methods.extend(sees_checks.then_some(health::ChecksInState::METHOD));
+        let polls = methods
+            .iter()
+            .map(|it| Box::pin(self.index_of(context, it)));
+        let (first, place, _) = select_all(polls).await;
+        let mut index = first?;
+        methods.remove(place);
+        for other in methods {
+            index = index.max(self.index_of(&at_once, other).await?);
+        }
         // The rows come last, so that they are at least as new as the index.
-        let index = first.max(self.index_of(&at_once, other).await?);
         let (fragment, meta) = self.fragment(&at_once, Excerpt::All).await?;
         Ok((
             State::of(fragment.finish(index), index),

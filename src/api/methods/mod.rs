@@ -4,6 +4,7 @@
 
 mod absent;
 pub(crate) mod catalog;
+pub(crate) mod console;
 pub(crate) mod coordinate;
 #[cfg(test)]
 mod fixture;
@@ -62,6 +63,11 @@ const METHODS: &[Method] = &[
     read::<internal::NodeInfo>(),
     read::<internal::NodeDump>(),
     read::<internal::ServiceDump>(),
+    read::<console::GetOverview>(),
+    read::<console::ListServices>(),
+    read::<console::ListNodes>(),
+    read::<console::ListLocks>(),
+    read::<console::ListChanges>(),
     write::<query::Apply>(),
     read::<query::List>(),
     read::<query::Get>(),
@@ -72,6 +78,7 @@ const METHODS: &[Method] = &[
     lookup::<status::Ping>(),
     lookup::<status::Leader>(),
     lookup::<status::Peers>(),
+    lookup::<status::Voters>(),
     lookup::<status::Stats>(),
     // These give no rows of the state and change none. They ask the authorizer themselves.
     (HEARTBEAT, |methods, call| {

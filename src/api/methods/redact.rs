@@ -90,10 +90,10 @@ impl<T: Row> Row for Vec<T> {
     }
 }
 
-fn reads_node(grants: &dyn Grants, name: &str) -> bool {
+pub(super) fn reads_node(grants: &dyn Grants, name: &str) -> bool {
     grants.allow(Resource::NODE.read(name))
 }
 
-fn reads_service(grants: &dyn Grants, name: &str) -> bool {
+pub(super) fn reads_service(grants: &dyn Grants, name: &str) -> bool {
     grants.allow(Resource::SERVICE.read(name))
 }

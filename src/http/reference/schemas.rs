@@ -2,6 +2,7 @@
 
 use serde_json::{Value as Json, json};
 
+use crate::api::methods::console;
 use crate::api::methods::coordinate::{CoordinateUpdate, DatacenterRecord};
 use crate::api::methods::query::PreparedQuery;
 use crate::api::methods::session::SessionRecord;
@@ -37,6 +38,12 @@ pub(super) fn named() -> Named {
     wire::CheckServiceNode::schema(&mut named);
     wire::NodeServiceList::schema(&mut named);
     wire::NodeServices::schema(&mut named);
+    wire::NodeInfo::schema(&mut named);
+    console::CatalogSummary::schema(&mut named);
+    console::LockHolder::schema(&mut named);
+    console::NodeHealth::schema(&mut named);
+    console::Overview::schema(&mut named);
+    console::ServiceSummary::schema(&mut named);
     PreparedQuery::schema(&mut named);
     wire::ServiceNode::schema(&mut named);
     DatacenterRecord::schema(&mut named);

@@ -175,7 +175,8 @@ impl Read for ServiceDump {
     }
 }
 
-fn everything() -> Vec<WatchKey> {
+/// Lists all tables of the catalog.
+pub(super) fn everything() -> Vec<WatchKey> {
     vec![WatchKey::Nodes, WatchKey::Services, WatchKey::Checks]
 }
 

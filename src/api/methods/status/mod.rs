@@ -55,6 +55,21 @@ impl Lookup for Peers {
     }
 }
 
+/// Lists the addresses of the servers that vote. Only herald has this method.
+#[derive(Debug)]
+pub(crate) struct Voters;
+
+impl Lookup for Voters {
+    const METHOD: &'static str = "Status.Voters";
+    type Reply = Vec<String>;
+
+    fn answer(server: &Server) -> Self::Reply {
+        let status = server.raft.status();
+        let voters = status.servers.iter().filter(|it| it.voter);
+        voters.map(|it| it.peer.address.to_string()).collect()
+    }
+}
+
 /// Tells how far this server's log is applied.
 #[derive(Debug)]
 pub(crate) struct Stats;

@@ -61,6 +61,8 @@ async fn call(fixture: &Fixture, method: &str, token: &str, more: Value) -> Call
 
 async fn guarded() -> Fixture {
     let mut fixture = Fixture::new().await;
+    let server = fixture.methods.api.server().unwrap();
+    server.raft.stamp_commands_if(|_| true);
     for method in ["Catalog.Register", "KVS.Apply", "Session.Apply"] {
         call(&fixture, method, "", Value::Null).await.unwrap();
     }
@@ -94,7 +96,7 @@ async fn no_method_answers_an_unknown_token() {
 #[tokio::test]
 async fn no_read_shows_a_name_that_the_token_may_not_read() {
     let fixture = guarded().await;
-    for (name, expected) in [("safe", 20), ("vault", 12)] {
+    for (name, expected) in [("safe", 23), ("vault", 15)] {
         let mut showing = 0;
         for (method, _) in METHODS
             .iter()

@@ -1,0 +1,52 @@
+//! Tells which servers vote and which of them are alive. That needs no leader.
+
+use std::sync::Arc;
+
+use crate::api::methods::status::{Leader, Peers, Voters};
+use crate::api::wire::record;
+use crate::api::{Api, MethodError};
+use crate::gossip::tags;
+use crate::types::{Member, MemberStatus};
+
+record! {
+    /// A server that has a vote. Its name is its address if gossip does not know it.
+    Voter {
+        "Name" name: String,
+        "Address" address: String,
+        "Leader" leads: bool,
+        "Alive" is_alive: bool,
+    }
+}
+
+impl Api {
+    /// Lists the voters by name, as a server's log has them and as this agent's `members` see them.
+    pub(crate) async fn voters(
+        &self,
+        token: Option<Arc<str>>,
+        members: &[Member],
+    ) -> Result<Vec<Voter>, MethodError> {
+        let leader = self.look_up::<Leader>(token.clone()).await?;
+        let addresses = if self.asks_consul() {
+            self.look_up::<Peers>(token).await?
+        } else {
+            self.look_up::<Voters>(token).await?
+        };
+        let servers: Vec<_> = members.iter().filter_map(tags::Server::of).collect();
+        let voter = |address: String| {
+            let same = servers
+                .iter()
+                .filter(|it| it.address.to_string() == address);
+            // A machine that got another name is two members.
+            let server = same.max_by_key(|it| it.status == MemberStatus::Alive);
+            Voter {
+                name: server.map_or(&address, |it| &it.name).clone(),
+                leads: address == leader,
+                is_alive: server.is_some_and(|it| it.status == MemberStatus::Alive),
+                address,
+            }
+        };
+        let mut voters: Vec<_> = addresses.into_iter().map(voter).collect();
+        voters.sort_by(|left, right| left.name.cmp(&right.name));
+        Ok(voters)
+    }
+}
