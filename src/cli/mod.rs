@@ -21,6 +21,7 @@ mod explain;
 mod flags;
 mod force_leave;
 mod forward_config;
+mod history;
 mod info;
 mod interruption;
 mod join;
@@ -37,6 +38,7 @@ mod operator;
 mod reload;
 mod rtt;
 mod services;
+mod status;
 mod table;
 mod text;
 mod tree;
@@ -100,7 +102,7 @@ macro_rules! commands {
 }
 use commands;
 
-const COMMANDS: [Command; 28] = commands! {
+const COMMANDS: [Command; 30] = commands! {
     "agent" => agent::run(agent::Options): "Runs an agent: HTTP, DNS, checks",
     "catalog" => catalog::run[catalog::COMMANDS]: "Shows datacenters, nodes and services",
     "completion" => completion::run(completion::Options): "Prints completions for a shell",
@@ -113,6 +115,7 @@ const COMMANDS: [Command; 28] = commands! {
         "Declares that a failed member has left",
     "forward-config" => forward_config::run(forward_config::Options):
         "Prints settings that make a resolver ask herald",
+    "history" => history::run(history::Options): "Lists what has changed, and when",
     "info" => info::run(info::Options): "Shows figures of an agent",
     "join" => join::run(join::Options): "Makes an agent join the cluster of others",
     "keygen" => keygen::run(keygen::Options): "Prints a new key for the encryption of gossip",
@@ -129,6 +132,7 @@ const COMMANDS: [Command; 28] = commands! {
     "rtt" => rtt::run(rtt::Options): "Estimates the round-trip time between two nodes",
     "services" => services::run[services::COMMANDS]:
         "Registers and deregisters services at an agent",
+    "status" => status::run(status::Options): "Says what is down, why, and since when",
     "validate" => validate::run(validate::Options): "Checks configuration files",
     "version" => version::run(version::Options): "Prints the version",
     "watch" => watch::run(watch::Options):

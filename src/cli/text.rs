@@ -8,6 +8,13 @@ use itertools::Itertools;
 
 use crate::log::is_effective;
 
+/// The forms in which a command prints.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum Format {
+    Text,
+    Json,
+}
+
 /// Leaves the fraction of a second out of a time in the form of RFC 3339, in UTC.
 pub(super) fn to_the_second(time: &str) -> String {
     match time.split_once('.') {

@@ -1,0 +1,114 @@
+//! `herald history`: what has changed, and when.
+
+use std::time::Duration;
+
+use anyhow::Context;
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::connection::{Connection, ServerRead, parameter, with_query};
+use super::table::{row, table};
+use super::text::{Format, to_the_second};
+use super::{Exit, block_on, flags, print};
+use crate::clock;
+use crate::types::duration::{self, Span};
+
+/// Lists the newest changes of status, registration, membership and leadership, oldest first. The servers
+/// keep 10,000. Times are in UTC.
+#[derive(Debug, clap::Parser)]
+pub(super) struct Options {
+    #[command(flatten)]
+    connection: Connection,
+    #[command(flatten)]
+    read: ServerRead,
+    /// Only changes of this service, and in the health of the nodes that have it now.
+    #[arg(long, value_name = "name")]
+    service: Option<String>,
+    /// Only changes of this node and on it.
+    #[arg(long, value_name = "name")]
+    node: Option<String>,
+    /// Only `status`, `registration`, `deregistration`, `membership` or `leadership`.
+    #[arg(long, value_name = "kind")]
+    kind: Option<String>,
+    /// Only changes that are at most this old, such as `1h`.
+    #[arg(long, value_name = "duration", value_parser = age)]
+    since: Option<Duration>,
+    /// Only changes that are at least this old.
+    #[arg(long, value_name = "duration", value_parser = age)]
+    until: Option<Duration>,
+    /// Most changes, from 1 to 10000.
+    #[arg(long, value_name = "count", default_value = "100", value_parser = clap::value_parser!(u16).range(1..))]
+    limit: u16,
+    /// `text` or `json`. JSON has the newest change first.
+    #[arg(long, value_name = "format", default_value = "text")]
+    format: Format,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Change {
+    time: String,
+    service: String,
+    text: String,
+    from: String,
+    to: String,
+    output: String,
+}
+
+pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
+    let options: Options = flags::parse("history", arguments)?;
+    let (client, error) = (options.connection.client()?, "Error reading the history");
+    let answer: Value = block_on(client.get(&options.path()))?.context(error)?;
+    if let Format::Json = options.format {
+        print(&format!("{answer:#}\n"));
+        return Ok(());
+    }
+    let changes = Vec::<Change>::deserialize(answer).context(error)?;
+    let mut rows = vec![row!["Time", "Service", "Change", "From", "To", "Output"]];
+    rows.extend(changes.iter().rev().map(|it| {
+        let output = it.output.lines().next().unwrap_or_default();
+        row![
+            to_the_second(&it.time),
+            it.service,
+            it.text,
+            it.from,
+            it.to,
+            output
+        ]
+    }));
+    print(&table(&rows));
+    if changes.len() == usize::from(options.limit) {
+        eprintln!("These are the newest {}; -limit shows more.", options.limit);
+    }
+    Ok(())
+}
+
+impl Options {
+    fn path(&self) -> String {
+        // The time 0 would select all.
+        let time = |age| {
+            clock::since_epoch()
+                .saturating_sub(age)
+                .as_millis()
+                .max(1)
+                .to_string()
+        };
+        let parameters = [
+            parameter("service", self.service.as_slice()),
+            parameter("node", self.node.as_slice()),
+            parameter("kind", self.kind.as_slice()),
+            parameter("since", self.since.map(time).as_slice()),
+            parameter("until", self.until.map(time).as_slice()),
+            vec![format!("limit={}", self.limit)],
+            self.read.parameters(),
+        ];
+        with_query("/v1/internal/ui/history", &parameters.concat())
+    }
+}
+
+fn age(text: &str) -> Result<Duration, &'static str> {
+    match duration::parse(text) {
+        Ok(Span::Forward(age)) => Ok(age),
+        _ => Err("expected a duration such as 90s, 15m or 2h"),
+    }
+}

@@ -1,0 +1,261 @@
+//! `herald status`: the first page of the console, for a terminal and for scripts.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use itertools::Itertools as _;
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::connection::Connection;
+use super::interruption::Interruption;
+use super::table::{row, table};
+use super::text::{Format, escape, since, to_the_second};
+use super::{Exit, block_on, flags, print};
+use crate::client::http::{HttpClient, Method, RequestError};
+use crate::clock;
+
+/// Longest wait of `-watch` for a change. The loss of the leader ends no long poll.
+const WAIT: &str = "3s";
+/// Shortest time between two reads of `-watch`.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// Says what is down, why and since when, and whether the servers have a quorum. The exit code is 0 if
+/// all is well, 2 if something is degraded, 3 if a service is down or there is no leader, and 1 if the
+/// agent or its servers cannot be asked.
+#[derive(Debug, clap::Parser)]
+pub(super) struct Options {
+    #[command(flatten)]
+    connection: Connection,
+    /// `text` or `json`.
+    #[arg(long, value_name = "format", default_value = "text")]
+    format: Format,
+    /// Prints the status again at each change, until interrupted.
+    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    watch: bool,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Overview {
+    headline: String,
+    status: String,
+    leader: String,
+    servers: Vec<Server>,
+    services: Counts,
+    instances: Counts,
+    nodes: Counts,
+    cause_count: usize,
+    causes: Vec<Cause>,
+    troubled: Vec<Service>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Counts {
+    all: usize,
+    up: usize,
+    down: usize,
+    degraded: usize,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Server {
+    name: String,
+    alive: bool,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Cause {
+    text: String,
+    instances: usize,
+    since: Option<String>,
+    services: Vec<Service>,
+    more: usize,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Service {
+    name: String,
+    up: usize,
+    all: usize,
+    since: Option<String>,
+    output: String,
+}
+
+pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
+    let options: Options = flags::parse("status", arguments)?;
+    let client = options.connection.client()?;
+    if options.watch {
+        return Ok(block_on(watch(&client, options.format))??);
+    }
+    let (_, answer) = block_on(read(&client, 0))?.context("Error reading the status")?;
+    let (overview, text) = describe(&answer, options.format)?;
+    print(&text);
+    match overview.status.as_str() {
+        "passing" => Ok(()),
+        "warning" => Err(Exit::Code(2)),
+        _ => Err(Exit::Code(3)),
+    }
+}
+
+/// Reads the overview with its index. The read is stale, so that it needs no leader.
+async fn read(client: &HttpClient, index: u64) -> Result<(u64, Value), RequestError> {
+    let path = format!("/v1/internal/ui/overview?stale&wait={WAIT}&index={index}");
+    let (headers, answer) = client.read(Method::GET, &path, "").await?;
+    let index = headers.get("x-consul-index");
+    let index = index.and_then(|it| it.to_str().ok()?.parse().ok());
+    Ok((index.unwrap_or_default(), answer))
+}
+
+async fn watch(client: &HttpClient, format: Format) -> Result<()> {
+    let mut interruption = Interruption::listen()?;
+    let follow = async {
+        // The first read is not repeated: its failure is most likely a mistake in the command.
+        let mut answer = Ok(read(client, 0).await.context("Error reading the status")?);
+        let mut last = String::new();
+        loop {
+            let (index, text) = match answer {
+                Ok((index, answer)) => (index, describe(&answer, format)?.1),
+                Err(error) => (0, describe_error(&error, format)),
+            };
+            if text != last {
+                // JSON has no separator: programs read one value after the other.
+                if format == Format::Text {
+                    print(&format!("--- {}\n", to_the_second(&now())));
+                }
+                print(&text);
+                last = text;
+            }
+            tokio::time::sleep(PAUSE).await;
+            answer = read(client, index).await;
+        }
+    };
+    tokio::select! {
+        failure = follow => failure,
+        () = interruption.wait() => Ok(()),
+    }
+}
+
+fn now() -> String {
+    clock::Utc::new(clock::since_epoch()).to_string()
+}
+
+fn describe_error(error: &RequestError, format: Format) -> String {
+    match format {
+        Format::Text => format!("No status: {}\n", escape(&error.to_string())),
+        Format::Json => format!("{:#}\n", serde_json::json!({"Error": error.to_string()})),
+    }
+}
+
+fn describe(answer: &Value, format: Format) -> Result<(Overview, String)> {
+    let overview = Overview::deserialize(answer).context("Error reading the status")?;
+    let text = match format {
+        Format::Text => overview.summary() + &overview.causes() + &overview.services(),
+        Format::Json => format!("{answer:#}\n"),
+    };
+    Ok((overview, text))
+}
+
+impl Overview {
+    fn summary(&self) -> String {
+        let Counts {
+            all,
+            down,
+            degraded,
+            ..
+        } = self.services;
+        let (instances, nodes) = (&self.instances, &self.nodes);
+        let mut rows = vec![
+            row!["Servers:", self.quorum()],
+            row![
+                "Services:",
+                format!("{down} down, {degraded} degraded, {all} in all")
+            ],
+            row![
+                "Instances:",
+                format!("{} of {} up", instances.up, instances.all)
+            ],
+            row![
+                "Nodes:",
+                format!(
+                    "{} of {} up",
+                    nodes.all.saturating_sub(nodes.down),
+                    nodes.all
+                )
+            ],
+        ];
+        if self.leader.is_empty() {
+            rows.push(row![
+                "Works:",
+                "DNS and stale reads, with the state shown here"
+            ]);
+            rows.push(row![
+                "Waits:",
+                "registrations, changes of health, keys, locks"
+            ]);
+        }
+        format!("{}\n\n{}", escape(&self.headline), table(&rows))
+    }
+
+    fn quorum(&self) -> String {
+        let lost = self.servers.iter().filter(|server| !server.alive);
+        let lost = lost.map(|server| &server.name).collect_vec();
+        let (all, needed) = (self.servers.len(), self.servers.len() / 2 + 1);
+        let leader = match self.leader.as_str() {
+            "" => "no leader".to_owned(),
+            leader => format!("{leader} leads"),
+        };
+        let text = format!(
+            "{} of {all} alive, quorum is {needed}, {leader}",
+            all - lost.len()
+        );
+        if lost.is_empty() {
+            return text;
+        }
+        format!("{text}; not alive: {}", lost.iter().join(", "))
+    }
+
+    fn causes(&self) -> String {
+        let rows = self.causes.iter().map(|cause| {
+            let mut names = cause.services.iter().map(|it| &it.name).join(", ");
+            if cause.more > 0 {
+                names = format!("{names} and {} more", cause.more);
+            }
+            row![
+                cause.text,
+                cause.instances,
+                since(cause.since.as_deref()),
+                names
+            ]
+        });
+        section(
+            row!["Cause", "Instances", "Since", "Services"],
+            rows,
+            self.cause_count,
+        )
+    }
+
+    fn services(&self) -> String {
+        let rows = self.troubled.iter().map(|it| {
+            let state = if it.up == 0 { "down" } else { "degraded" };
+            let up = format!("{} of {}", it.up, it.all);
+            row![it.name, state, up, since(it.since.as_deref()), it.output]
+        });
+        let all = self.services.down.saturating_add(self.services.degraded);
+        section(row!["Service", "State", "Up", "Since", "Why"], rows, all)
+    }
+}
+
+/// Lays out a table behind an empty line, and says how many of `all` rows it lacks.
+fn section(head: Vec<String>, rows: impl Iterator<Item = Vec<String>>, all: usize) -> String {
+    let rows = std::iter::once(head).chain(rows).collect_vec();
+    match all.saturating_sub(rows.len() - 1) {
+        _ if all == 0 => String::new(),
+        0 => format!("\n{}", table(&rows)),
+        more => format!("\n{}and {more} more\n", table(&rows)),
+    }
+}
