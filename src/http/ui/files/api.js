@@ -1,0 +1,128 @@
+// Calls the HTTP API of the agent that has served this page, and spells the commands that do the same.
+
+/** What the agent has written into the page: `root`, `datacenter`, `readOnly` and `dashboard`. */
+export const settings = JSON.parse(document.documentElement.dataset.settings);
+
+const ROOT = new URL(settings.root, location.href);
+
+/** Encodes a name as one segment of a path. */
+export const segment = encodeURIComponent;
+
+/** The token of the viewer. It lasts as long as this tab. */
+export const token = {
+  get: () => sessionStorage.getItem("token") ?? "",
+  set: (value) => sessionStorage.setItem("token", value),
+};
+
+/** A call without a useful answer. `status` is 0 if no answer came. */
+export class ApiError extends Error {
+  constructor(status, text) {
+    super(text);
+    this.status = status;
+  }
+}
+
+/** Adds to a path the parameters that have a value. `true` adds the name alone. */
+export function withQuery(path, parameters) {
+  const pairs = Object.entries(parameters).filter(([, value]) => value);
+  const query = pairs.map(([name, value]) => (value === true ? name : `${name}=${segment(value)}`)).join("&");
+  return query ? `${path}${path.includes("?") ? "&" : "?"}${query}` : path;
+}
+
+/** Parses JSON. The flags of a key become a text, since a number cannot hold all of their 64 bits. */
+export const parse = (text) => JSON.parse(text.replace(/("[Ff]lags":\s*)(\d+)/g, '$1"$2"'));
+
+/** Writes JSON, with such flags as numbers again. */
+export const stringify = (value, indent) =>
+  JSON.stringify(value, null, indent).replace(/("[Ff]lags":\s*)"(\d+)"/g, "$1$2");
+
+/** Sends a request for a path below `/v1/`, and gives its response. A 404 with an index is no error. */
+export async function send(path, options = {}) {
+  // Browsers resolve dots in a path, and proxies do so after decoding it: a name must not redirect a write.
+  const resolved = options.method ? decodeURIComponent(path.split("?")[0]) : path.split("?")[0];
+  if (/(^|\/)\.\.?(\/|$)/.test(resolved)) throw new ApiError(400, "A browser cannot send this name in a path.");
+  const headers = token.get() ? { "X-Consul-Token": token.get() } : {};
+  const response = await fetch(new URL(`v1/${path}`, ROOT), { ...options, headers, cache: "no-store" }).catch(() => {
+    throw new ApiError(0, "The agent does not answer.");
+  });
+  if (response.ok || (response.status === 404 && response.headers.has("X-Consul-Index"))) return response;
+  throw new ApiError(response.status, (await response.text()).slice(0, 2000) || `Status ${response.status}`);
+}
+
+/** Reads a path. The value is `null` if the entry does not exist. A silent network fails it after `seconds`. */
+export async function get(path, signal, seconds = 70) {
+  const controller = new AbortController();
+  const abort = () => controller.abort();
+  const timer = setTimeout(abort, seconds * 1000);
+  signal?.addEventListener("abort", abort);
+  try {
+    const response = await send(path, { signal: controller.signal });
+    return answerOf(path, response, await response.text());
+  } finally {
+    clearTimeout(timer);
+    signal?.removeEventListener("abort", abort);
+  }
+}
+
+function answerOf(path, response, text) {
+  const header = (name) => response.headers.get(name) ?? "";
+  const isJson = header("Content-Type").includes("json");
+  return {
+    value: !response.ok ? null : !isJson ? text : path.startsWith("kv/") ? parse(text) : JSON.parse(text),
+    index: Number(header("X-Consul-Index")),
+    hasLeader: header("X-Consul-Knownleader") !== "false",
+    knownAt: Date.now() - Number(header("X-Consul-Lastcontact")),
+  };
+}
+
+/** Writes a body, which is JSON text or an object. */
+export const put = (path, body) =>
+  send(path, { method: "PUT", body: typeof body === "string" ? body : JSON.stringify(body) });
+
+/** Decodes the base64 of a value. */
+export const octetsOf = (value) => Uint8Array.from(atob(value ?? ""), (letter) => letter.charCodeAt(0));
+
+/** Encodes a text as a value. */
+export const valueOf = (text) =>
+  btoa(Array.from(new TextEncoder().encode(text), (octet) => String.fromCharCode(octet)).join(""));
+
+/** Decodes a value; `null` if it is no text. */
+export function textOf(value) {
+  try {
+    const text = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(octetsOf(value));
+    return /[\0-\x08\x0e-\x1f]/.test(text) ? null : text;
+  } catch {
+    return null;
+  }
+}
+
+/** Joins words to a line for a shell. Control characters are replaced: a terminal would act on them. */
+export function shell(...words) {
+  const quote = (word) =>
+    /^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replace(/\p{C}/gu, "?").replace(/['\\]/g, "'\\$&'")}'`;
+  return words.flat().filter(Boolean).map(quote).join(" ");
+}
+
+/** Keeps a name that begins like an option from being taken for one. */
+export const operand = (name) => [name.startsWith("-") && "--", name];
+
+/** Spells the `curl` line of a path. */
+export const curl = (path, ...words) => shell("curl", ...words, new URL(`v1/${path}`, ROOT).href);
+
+/** Spells a command of herald for this agent. Commands cannot ask below the path of a proxy. */
+export function herald(command, ...words) {
+  const isUsual = ROOT.pathname !== "/" || /^(localhost|127\.0\.0\.1):8500$/.test(ROOT.host);
+  return shell("herald", ...command.split(" "), !isUsual && `-http-addr=${ROOT.origin}`, ...words);
+}
+
+/** Spells the `dig` line of a question to the agent that `/v1/agent/self` describes. */
+export function dig({ DebugConfig }, name, type) {
+  const host = new URL((DebugConfig.DNSAddrs?.[0] ?? "tcp://0.0.0.0").replace("tcp", "http")).hostname;
+  const server = ["0.0.0.0", "[::]"].includes(host) ? location.hostname : host;
+  // A name that begins like an option must stay a name.
+  const option = /^[-+@]/.test(name) && "-q";
+  return shell("dig", `@${server.replace(/[[\]]/g, "")}`, "-p", `${DebugConfig.DNSPort}`, option, name, type);
+}
+
+/** Gives the DNS name of a service at that agent. */
+export const nameOf = (service, { DebugConfig }) => `${service}.service.${DebugConfig.DNSDomain.replace(/\.$/, "")}`;

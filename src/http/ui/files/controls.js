@@ -1,0 +1,125 @@
+// Keyboard shortcuts, dialogs, and the buttons that write. A write says first what will happen.
+
+import { settings } from "./api.js";
+import { h, render } from "./dom.js";
+import { button, copy, facts, href, notify, route } from "./widgets.js";
+
+/** The pages that `g` and a letter open. */
+const JUMPS = { o: "", s: "services", n: "nodes", c: "cluster", d: "dns", k: "kv", l: "sessions", h: "history" };
+
+const FOCUSABLE = "summary, a, button";
+
+const dialog = /** @type {HTMLDialogElement} */ (document.getElementById("dialog"));
+
+/** Opens the one dialog. Resolves to the data of its form, or to `null` if it is closed otherwise. */
+function showDialog(title, ...content) {
+  return new Promise((resolve) => {
+    const onsubmit = (event) => {
+      event.preventDefault();
+      resolve(new FormData(event.target));
+      dialog.close();
+    };
+    render(dialog, h("form", { key: Math.random(), onsubmit }, h("h2", { id: "dialog-title" }, title), content));
+    dialog.onclose = () => dialog.open || resolve(null);
+    dialog.showModal();
+  });
+}
+
+const closeButton = (text) => button(text, () => dialog.close());
+
+export function showKeys() {
+  showDialog(
+    "Keyboard shortcuts",
+    facts([
+      ["/ or Ctrl-K", "search; Enter opens the first result"],
+      ["j, k", "next row, row before"],
+      ["Enter", "open"],
+      ["Escape", "back"],
+      ...Object.entries(JUMPS).map(([letter, page]) => [`g ${letter}`, page || "overview"]),
+      [".", "copy the command of this page"],
+      ["?", "this list"],
+    ]),
+    h("p", closeButton("Close")),
+  );
+}
+
+/** Moves the focus by rows, to the first link or control of each. */
+function move(step) {
+  const all = [...document.querySelectorAll(".rows > li")].filter((row) => row.querySelector(FOCUSABLE));
+  const present = all.findIndex((row) => row.contains(document.activeElement));
+  const firstSeen = all.find((row) => row.getBoundingClientRect().top >= 0);
+  const row = present < 0 ? firstSeen : all[present + step];
+  /** @type {HTMLElement} */ (row?.querySelector(FOCUSABLE))?.focus();
+}
+
+export function listen() {
+  if (!history.state) history.replaceState("first", "");
+  const search = () => {
+    const field = /** @type {HTMLInputElement} */ (document.getElementById("search"));
+    field.focus();
+    field.select();
+  };
+  const actions = {
+    "/": search,
+    j: () => move(1),
+    k: () => move(-1),
+    "?": showKeys,
+    ".": () => document.querySelector("#command code") && copy(document.querySelector("#command code").textContent),
+    // Going back from the first page would leave the console.
+    Escape: () => (history.state === "first" ? (location.hash = href("")) : history.back()),
+  };
+  let before = "";
+  addEventListener("keydown", (event) => {
+    const { key, ctrlKey, metaKey, altKey } = event;
+    const target = /** @type {HTMLElement} */ (event.target);
+    const isTyping = target.matches("input, textarea, select");
+    const action = (() => {
+      if (dialog.open) return null;
+      if (ctrlKey || metaKey || altKey) return key === "k" && !altKey && search;
+      if (isTyping && key !== "Escape") return null;
+      if (isTyping && route().page !== "search") return () => target.blur();
+      return before === "g" && key in JUMPS ? () => (location.hash = href(JUMPS[key])) : actions[key];
+    })();
+    before = isTyping || action ? "" : key;
+    if (!action) return;
+    event.preventDefault();
+    action();
+  });
+}
+
+/** Makes a button that leads to a write; none in a console that only reads. */
+export const writeButton = (text, action) => !settings.readOnly && button(text, () => attempt(action));
+
+/** Runs an action, and shows its error until the viewer has read it. */
+export async function attempt(action) {
+  try {
+    await action();
+  } catch (error) {
+    const doubt = error.status === 0 && h("p", "The write may have been carried out all the same.");
+    showDialog("That did not work", h("p.problem", error.message), doubt, h("p", closeButton("Close")));
+  }
+}
+
+/**
+ * Asks before a write. `verb` is the title and the button; `input` describes one field.
+ * Resolves to the content of that field, or to `null` if the viewer cancels.
+ */
+export async function ask(verb, text, input = {}) {
+  const { label, ...attributes } = input;
+  const data = await showDialog(
+    verb,
+    h("p", text),
+    label && h("label", label, h("input", { name: "answer", autocomplete: "off", ...attributes })),
+    h("p.buttons", closeButton("Cancel"), h("button.primary", verb)),
+  );
+  return data && (data.get("answer") ?? "");
+}
+
+/** Tells that a write is done. */
+export function done(text, undo) {
+  const undone = async () => {
+    await undo();
+    notify("Undone.");
+  };
+  notify(text, undo && writeButton("Undo", undone));
+}

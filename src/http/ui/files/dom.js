@@ -1,0 +1,71 @@
+// Describes elements, and changes the document in place until it matches such a description.
+//
+// Invariant: a text becomes a text node or the value of an attribute, never markup.
+
+/** The description that each element got last. */
+const described = new WeakMap();
+
+/**
+ * Describes an element: `h("a.name", {href}, "text")`. The attributes may be left out.
+ *
+ * `key` tells an element from its siblings, `on…` takes a handler, `style` an object. A child that is
+ * `false`, `null`, `undefined` or empty is left out; arrays are flattened.
+ */
+export function h(selector, ...children) {
+  const [tag, ...classes] = selector.split(".");
+  const hasAttributes = children[0]?.constructor === Object && !children[0].tag;
+  const { key = undefined, ...attributes } = hasAttributes ? children.shift() : {};
+  if (classes.length) attributes.class = classes.join(" ");
+  return { tag, key, attributes, children };
+}
+
+/** Makes `parent` have these children. Elements that stay keep their focus, selection and state. */
+export function render(parent, ...children) {
+  const focused = document.activeElement;
+  renderChildren(parent, children);
+  // An element loses the focus when it is moved.
+  if (focused !== document.activeElement && focused instanceof HTMLElement) focused.focus({ preventScroll: true });
+}
+
+function renderChildren(parent, children) {
+  const old = new Map([...parent.childNodes].map((node) => [described.get(node)?.name, node]));
+  const counts = new Map();
+  const nodes = children
+    .flat(Infinity)
+    .filter((child) => child || child === 0)
+    .map((child) => {
+      // Siblings without a key are told apart by their tag and their order.
+      const kind = child.tag ? `${child.tag} ${child.key}` : "text";
+      counts.set(kind, (counts.get(kind) ?? 0) + 1);
+      const name = `${counts.get(kind)} ${kind}`;
+      const node = old.get(name) ?? (child.tag ? document.createElement(child.tag) : new Text());
+      old.delete(name);
+      if (child.tag) update(node, child);
+      else if (node.data !== `${child}`) node.data = child;
+      described.set(node, { name, attributes: child.attributes });
+      return node;
+    });
+  for (const node of old.values()) node.remove();
+  let next = parent.firstChild;
+  for (const node of nodes) {
+    if (node === next) next = next.nextSibling;
+    else parent.insertBefore(node, next);
+  }
+}
+
+function update(element, { attributes, children }) {
+  // The children come first: a `select` takes only the value of an option that it has.
+  renderChildren(element, children);
+  const before = described.get(element)?.attributes ?? {};
+  for (const name of Object.keys({ ...before, ...attributes })) {
+    const value = attributes[name];
+    if (value === before[name]) continue;
+    if (name.startsWith("on")) element[name] = value;
+    // Assigning the value that a field has would move its cursor, or clear a date that is half typed.
+    else if (name === "value") element.value !== (value ?? "") && (element.value = value ?? "");
+    // The content policy forbids the attribute `style`, but not the property.
+    else if (name === "style") Object.assign(element.style, value);
+    else if (value === undefined || value === false) element.removeAttribute(name);
+    else element.setAttribute(name, value === true ? "" : value);
+  }
+}

@@ -1,0 +1,230 @@
+// Opens the page that the address names, and draws the frame around it.
+//
+// A page is a function in `pages/`, such as `nodesPage(visit)`. It starts the page's reads, and returns a
+// function which describes the page as it is now: `{title, status, above, below, body, command}`.
+
+import { get, settings, token } from "./api.js";
+import { listen, showKeys } from "./controls.js";
+import { h, render } from "./dom.js";
+import { Visit } from "./visit.js";
+import { age, button, copyable, href, link, route } from "./widgets.js";
+
+/** The pages by their route, each with its title and its module. */
+const PAGES = new Map([
+  ["", ["Overview", "overview"]],
+  ["services", ["Services", "catalog"]],
+  ["nodes", ["Nodes", "catalog"]],
+  ["cluster", ["Cluster", "agent"]],
+  ["dns", ["DNS", "agent"]],
+  ["kv", ["Key/Value", "keys"]],
+  ["sessions", ["Sessions", "keys"]],
+  ["history", ["History", "overview"]],
+  ["search", ["", "overview"]],
+]);
+const MENU = [...PAGES].map(([page, [title]]) => [page, title]).filter(([, title]) => title);
+
+/** Seconds between two questions for the leader. Its loss ends no long poll, nor does a silent network. */
+const PULSE_SECONDS = 3;
+/** Seconds after which the times on the page are drawn again. */
+const AGE_SECONDS = 10;
+/** Scrolling by more than this draws other rows of a long list. The list has twice as much to spare. */
+const SCROLL_PIXELS = 400;
+
+/** @type {Visit} */
+let visit;
+let view;
+let isDrawDue = false;
+/** How far the page was scrolled when it was drawn. */
+let drawnAt = 0;
+/** The last answer to the pulse, and when the agent last answered at all. */
+const pulse = { leader: undefined, error: null, answeredAt: Date.now() };
+
+/** Gives the function that opens a page. */
+async function load(page) {
+  if (page === "login") return loginPage;
+  const failed = (title) => () => () => ({ title });
+  if (!PAGES.has(page)) return failed("No such page");
+  const module = await import(`./pages/${PAGES.get(page)[1]}.js`).catch(() => null);
+  return module?.[`${page || "overview"}Page`] ?? failed("The agent did not send this page");
+}
+
+async function open() {
+  const { page, ...where } = route();
+  const isFirst = !visit;
+  visit?.end();
+  const own = new Visit(where, redraw);
+  visit = own;
+  const openPage = await load(page);
+  // The viewer may have gone on while the module was loaded.
+  if (own !== visit) return;
+  view = openPage(visit, MENU);
+  visit.restart();
+  draw();
+  // The search opens while its field is typed in.
+  if (!isFirst && !(page === "search" && document.activeElement.id === "search")) {
+    scrollTo(0, 0);
+    document.querySelector("h1").focus({ preventScroll: true });
+  }
+}
+
+function redraw() {
+  if (!isDrawDue) requestAnimationFrame(draw);
+  isDrawDue = true;
+}
+
+function draw() {
+  isDrawDue = false;
+  drawnAt = scrollY;
+  if (!view) return;
+  // The path of one read may depend on the answer to another.
+  visit.update();
+  const { followed } = visit;
+  if (followed?.error?.status === 403 && followed.value === undefined && !token.get()) {
+    return location.replace(`#/login?next=${encodeURIComponent(location.hash)}`);
+  }
+  const { title, status = "", above, below, body, command } = describe();
+  const [warning, detail] = trouble(followed);
+  document.title = `${title} · ${visit.datacenter} · herald`;
+  render(
+    document.getElementById("app"),
+    header(warning),
+    h(
+      "main",
+      { key: location.hash.split("?")[0] },
+      // Screen readers tell this when it changes, so it has no age in it.
+      h("p.unseen", { role: "status" }, warning || title),
+      warning && h("p.banner", { key: "banner" }, h("strong", warning), " ", detail),
+      above && h("p.dim", { key: "above" }, above),
+      h(`h1.${status}`, { tabindex: -1 }, title),
+      below && h("p.dim", { key: "below" }, below),
+      h("div", body),
+    ),
+    h(
+      "footer",
+      // The commands ask the datacenter of the agent.
+      command &&
+        visit.datacenter === settings.datacenter &&
+        h("p", { id: "command" }, "The same in a terminal: ", copyable(command)),
+      h(
+        "p",
+        button("Keyboard shortcuts", showKeys),
+        " ",
+        link("login", "", "Token"),
+        settings.readOnly && " · This console only reads.",
+      ),
+    ),
+  );
+}
+
+/** Describes the page. A page that fails must not stay as it was, since it would seem live. */
+function describe() {
+  try {
+    return view();
+  } catch (error) {
+    reportError(error);
+    return { title: "This page has failed", body: h("p.problem", `${error}`) };
+  }
+}
+
+/** Says why the page is not live, and how old it is; nothing if it is live. */
+function trouble(followed) {
+  const hasValue = followed?.value !== undefined;
+  const error = (hasValue && followed.error) || pulse.error;
+  if (error) return [error.message.replace(/\.?$/, "."), hasValue && `What you see is ${age(pulse.answeredAt)} old.`];
+  if (followed?.hasLeader === false || pulse.leader === "") {
+    // A server that never heard from a leader tells the longest time that there is.
+    const when = hasValue && followed.knownAt > 0 ? `${age(followed.knownAt)} ago` : "last";
+    return ["No leader.", `You see what this server knew ${when}. Writes wait, DNS goes on.`];
+  }
+  return [];
+}
+
+function header(warning) {
+  const { page } = route();
+  const isLive = !warning && !visit.followed?.error;
+  const search = ({ target: { value } }) => {
+    if (route().page === "search") visit.set({ q: value });
+    else location.hash = href("search", "", { q: value });
+  };
+  return h(
+    "header",
+    button("Skip to the content", () => document.querySelector("h1").focus(), { class: "skip" }),
+    h("a.brand", { href: href("") }, "herald ", h("span.dim", visit.datacenter)),
+    h(
+      "nav",
+      { "aria-label": "Pages" },
+      MENU.map(([name, title]) => h("a", { href: href(name), "aria-current": name === page && "page" }, title)),
+    ),
+    h("input", {
+      id: "search",
+      type: "search",
+      placeholder: "Search  /",
+      "aria-label": "Search",
+      autocomplete: "off",
+      value: page === "search" ? visit.query.q : undefined,
+      oninput: search,
+      onkeydown: ({ key }) => {
+        if (key === "Enter") dispatchEvent(new Event("openfirst"));
+      },
+    }),
+    h(`span.live.${isLive ? "passing" : "warning"}`, isLive ? "● live" : "○ not live"),
+  );
+}
+
+/** Opens the page that asks for the token. */
+function loginPage() {
+  const onsubmit = (event) => {
+    event.preventDefault();
+    token.set(`${new FormData(event.target).get("token")}`.trim());
+    // Only a page of this console may follow.
+    location.replace(visit.query.next?.startsWith("#/") ? visit.query.next : "#/");
+  };
+  return () => ({
+    title: "Token",
+    below: token.get() ? "This tab has a token. An empty field forgets it." : "This tab has no token.",
+    body: h(
+      "form",
+      { onsubmit },
+      h(
+        "p",
+        "herald itself asks for no token; a proxy or servers of Consul may. It is kept until this tab is closed, and sent as X-Consul-Token.",
+      ),
+      h(
+        "div.filters",
+        h("label", "Token", h("input", { name: "token", type: "password", autocomplete: "off", pattern: "[ -~]*" })),
+        h("button.primary", "Use this token"),
+      ),
+    ),
+  });
+}
+
+/** Asks for the leader, and reads the page anew if that has changed. */
+async function beat() {
+  if (!document.hidden) {
+    const before = { ...pulse };
+    try {
+      pulse.leader = (await get("status/leader", null, 2 * PULSE_SECONDS)).value;
+      pulse.error = null;
+    } catch (error) {
+      pulse.error = error.status === 403 ? null : error;
+    }
+    if (!pulse.error && !visit.followed?.error) pulse.answeredAt = Date.now();
+    const isNew = before.error || pulse.leader !== (before.leader ?? pulse.leader);
+    if (!pulse.error && isNew) visit.restart();
+    if (pulse.error || isNew) redraw();
+  }
+  setTimeout(beat, PULSE_SECONDS * 1000);
+}
+
+addEventListener("hashchange", open);
+addEventListener(
+  "scroll",
+  () => Math.abs(scrollY - drawnAt) > SCROLL_PIXELS && document.querySelector(".long") && redraw(),
+);
+addEventListener("resize", redraw);
+document.addEventListener("visibilitychange", () => visit.restart());
+setInterval(redraw, AGE_SECONDS * 1000);
+listen();
+open().then(beat);
+// The other pages come now, so that they open also while the agent is away.
+setTimeout(() => [...PAGES.keys()].forEach(load), 1000);

@@ -1,0 +1,201 @@
+// Keeps the data of the open page up to date.
+//
+// Invariant: a page has one long poll, and a hidden page has none. A browser opens only six connections
+// to one host, and each long poll holds one of them.
+
+import { get, settings, withQuery } from "./api.js";
+
+/** Seconds between two reads of figures that no long poll follows. */
+export const SAMPLE_SECONDS = 5;
+/** Answers that are taken without a pause; after those, one a second. */
+const BURST = 3;
+const RETRY_SECONDS_MAX = 30;
+
+/** The newest answer to one call of a page. A failure leaves the `value` that came before. */
+class Read {
+  value = undefined;
+  error = null;
+  /** The `value` of the answer before. */
+  previous = undefined;
+  /** The time of the newest answer, and of the one before. */
+  times = [0, 0];
+  hasLeader = true;
+  /** When the server that answered last heard from a leader. */
+  knownAt = 0;
+  path = "";
+  controller = new AbortController();
+
+  constructor(pathOf, loop) {
+    this.pathOf = typeof pathOf === "string" ? () => pathOf : pathOf;
+    this.loop = loop;
+  }
+}
+
+/**
+ * One page while it is open: its route, and its reads.
+ *
+ * The path of a read may be a function, whose result is asked for at each redraw; an empty one reads nothing.
+ */
+export class Visit {
+  /** @type {Read} The read with the long poll. */
+  followed;
+  #reads = [];
+  #isActive = false;
+  /** Counts the changes that the long poll has seen. */
+  #changes = 0;
+  #events = new EventTarget();
+  #ending = new AbortController();
+  /** Aborts when the page is left. */
+  ended = this.#ending.signal;
+
+  constructor({ datacenter, name, query }, redraw) {
+    this.datacenter = datacenter;
+    this.name = name;
+    this.query = query;
+    this.redraw = redraw;
+  }
+
+  /** Reads a path again at each change, by long polls that wait at most so many seconds. */
+  follow(path, seconds = () => 55) {
+    this.followed = this.#add(path, async (read, signal) => {
+      let index = 0;
+      let credit = BURST;
+      await this.#repeat(read, signal, async () => {
+        const begin = performance.now();
+        const last = index;
+        // After a failure, the next answer must come at once.
+        index = 0;
+        const answer = await this.#read(read, signal, { index: last, wait: last && `${seconds()}s` });
+        // An index that went back belongs to another history.
+        index = answer.index < last ? 0 : Math.max(answer.index, 1);
+        if (index !== last) this.#tell();
+        credit = Math.min(BURST, credit + (performance.now() - begin) / 1000) - 1;
+        if (credit < 0) await sleep(-credit, signal);
+        credit = Math.max(credit, 0);
+      });
+    });
+    return this.followed;
+  }
+
+  /** Reads a path again whenever the followed one has changed. */
+  along(path) {
+    return this.#add(path, (read, signal) => {
+      let seen = 0;
+      return this.#repeat(read, signal, async () => {
+        if (seen === this.#changes)
+          await until(signal, (done) => this.#events.addEventListener("change", done, { once: true }));
+        const changes = this.#changes;
+        await this.#read(read, signal);
+        seen = changes;
+      });
+    });
+  }
+
+  /** Reads a path again after so many seconds. `stale: false` asks the leader. */
+  every(seconds, path, parameters = {}) {
+    return this.#add(path, (read, signal) =>
+      this.#repeat(read, signal, async () => {
+        await this.#read(read, signal, parameters);
+        await sleep(seconds, signal);
+      }),
+    );
+  }
+
+  /** Reads a path that seldom changes. */
+  once(path) {
+    return this.every(3600, path);
+  }
+
+  /** Adds the page's datacenter to a path. */
+  here(path) {
+    return withQuery(path, { dc: this.datacenter !== settings.datacenter && this.datacenter });
+  }
+
+  /** Changes parameters in the address, without a new entry in the browser's history. */
+  set(parameters) {
+    this.query = { ...this.query, ...parameters };
+    history.replaceState(history.state, "", withQuery(location.hash.split("?")[0] || "#/", this.query));
+    this.update();
+    this.redraw();
+  }
+
+  /** Starts the reads whose paths have changed. */
+  update() {
+    for (const read of this.#isActive ? this.#reads : []) {
+      const path = read.pathOf() || "";
+      if (path === read.path && !read.controller.signal.aborted) continue;
+      if (path !== read.path) Object.assign(read, { path, value: undefined, previous: undefined, error: null });
+      read.controller.abort();
+      read.controller = new AbortController();
+      if (path) read.loop(read, read.controller.signal);
+    }
+  }
+
+  /** Ends all reads, and begins them anew if the page can be seen. */
+  restart() {
+    this.#isActive = !document.hidden && !this.ended.aborted;
+    this.#changes = 0;
+    for (const read of this.#reads) read.controller.abort();
+    this.update();
+  }
+
+  end() {
+    this.#ending.abort();
+    this.restart();
+  }
+
+  /** Whether each read has an answer or has failed. */
+  get isSettled() {
+    return this.#reads.every((read) => !read.path || read.value !== undefined || read.error);
+  }
+
+  #add(path, loop) {
+    const read = new Read(path, loop);
+    this.#reads.push(read);
+    return read;
+  }
+
+  #tell() {
+    this.#changes += 1;
+    this.#events.dispatchEvent(new Event("change"));
+  }
+
+  async #read(read, signal, parameters = {}) {
+    const answer = await get(withQuery(this.here(read.path), { stale: true, ...parameters }), signal);
+    signal.throwIfAborted();
+    Object.assign(read, answer, { previous: read.value, error: null, times: [Date.now(), read.times[0]] });
+    this.redraw();
+    return answer;
+  }
+
+  /** Runs `step` until `signal` aborts. After a failure it pauses for 1, 2, 4 … 30 seconds. */
+  async #repeat(read, signal, step) {
+    for (let failures = 0; !signal.aborted;) {
+      try {
+        await step();
+        failures = 0;
+      } catch (error) {
+        if (signal.aborted) return;
+        read.error = error;
+        // Other reads may work without this one: an agent knows its members without a server.
+        if (read === this.followed) this.#tell();
+        this.redraw();
+        await sleep(Math.min(2 ** failures++, RETRY_SECONDS_MAX), signal);
+      }
+    }
+  }
+}
+
+/** Waits until `start` calls its argument, or `signal` aborts. */
+function until(signal, start) {
+  return new Promise((resolve) => {
+    const done = () => {
+      signal.removeEventListener("abort", done);
+      resolve(undefined);
+    };
+    signal.addEventListener("abort", done);
+    start(done);
+  });
+}
+
+const sleep = (seconds, signal) => until(signal, (done) => setTimeout(done, seconds * 1000));

@@ -1,0 +1,257 @@
+// The parts that several pages share: links, statuses, times, lists, and notices.
+
+import { segment, settings, withQuery } from "./api.js";
+import { h, render } from "./dom.js";
+
+const SIGNS = { passing: "✓", warning: "!", critical: "✕" };
+/** Rows that are drawn above and below the window, so that scrolling shows no gap. */
+const SPARE_ROWS = 20;
+
+/** Reads the address: `#/DATACENTER/PAGE/NAME?QUERY`. */
+export function route() {
+  const [path, ...query] = location.hash.replace(/^#\/?/, "").split("?");
+  const [datacenter, page = "", ...name] = (path === "login" ? "/login" : path).split("/").map(decode);
+  const parameters = Object.fromEntries(new URLSearchParams(query.join("?")));
+  return { datacenter: datacenter || settings.datacenter, page, name: name.join("/"), query: parameters };
+}
+
+function decode(text) {
+  try {
+    return decodeURIComponent(text);
+  } catch {
+    return text;
+  }
+}
+
+/** Gives the address of a page in the present datacenter. */
+export function href(page, name = "", query = {}) {
+  const path = [segment(route().datacenter), page, name.split("/").map(segment).join("/")];
+  return withQuery(`#/${path.filter(Boolean).join("/")}`, query);
+}
+
+export const link = (page, name, text = name) => h("a", { href: href(page, name) }, text);
+
+const twoDigits = (number) => `${number}`.padStart(2, "0");
+
+/** Writes a whole number with commas between its thousands. */
+export const grouped = (count) => `${count}`.replace(/\B(?=(\d{3})+$)/g, ",");
+
+/** Counts in words: `1 node`, `2 nodes`. */
+export const several = (count, noun) => `${grouped(count)} ${noun}${count === 1 ? "" : "s"}`;
+
+/** Puts a separator between the items that exist. */
+export const joined = (items, separator = ", ") =>
+  items.filter(Boolean).map((item, place) => [place > 0 && separator, item]);
+
+/** Shows a status as sign, word and colour. */
+export const mark = (status, word = status) =>
+  h(`span.status.${status}`, h("span.sign", { "aria-hidden": "true" }, SIGNS[status]), word);
+
+/** Gives the time that has passed since `time`, in its largest unit. */
+export function age(time) {
+  const seconds = Math.max(0, Math.floor((Date.now() - new Date(time).getTime()) / 1000));
+  if (seconds < 60) return `${seconds} s`;
+  if (seconds < 3600) return `${Math.floor(seconds / 60)} min`;
+  return seconds < 172800 ? `${Math.floor(seconds / 3600)} h` : `${Math.floor(seconds / 86400)} days`;
+}
+
+// `Intl` takes some 50 ms to load, so nothing that is drawn at the start uses it.
+const timeElement = (time, text) =>
+  h("time", { datetime: time, onpointerenter: ({ target }) => (target.title = new Date(time).toLocaleString()) }, text);
+
+/** Shows for how long something has been so, and the exact time on hover. */
+export const since = (time) => (time ? timeElement(time, `for ${age(time)}`) : h("span"));
+
+/** Shows a time in the viewer's zone, with its date unless that is today. */
+export function clock(time) {
+  const date = new Date(time);
+  const dayOf = (it) => [it.getFullYear(), it.getMonth() + 1, it.getDate()].map(twoDigits).join("-");
+  const day = dayOf(date) === dayOf(new Date()) ? "" : `${dayOf(date)} `;
+  return timeElement(time, day + [date.getHours(), date.getMinutes(), date.getSeconds()].map(twoDigits).join(":"));
+}
+
+export const firstLine = (text = "") => text.trim().split("\n")[0];
+
+/** Tells the result of an action for some seconds. `more` may be a button. */
+export function notify(text, more) {
+  const notice = document.getElementById("notice");
+  clearTimeout(Number(notice.dataset.timer));
+  render(notice, h("p", { key: Date.now() }, text, " ", more));
+  notice.dataset.timer = `${setTimeout(() => render(notice), more ? 20000 : 6000)}`;
+}
+
+export async function copy(text) {
+  try {
+    await navigator.clipboard.writeText(text);
+  } catch {
+    // Browsers give the clipboard only to pages of https or localhost.
+    const write = (event) => {
+      event.clipboardData.setData("text/plain", text);
+      event.preventDefault();
+    };
+    document.addEventListener("copy", write, { once: true });
+    const isCopied = document.execCommand("copy");
+    document.removeEventListener("copy", write);
+    if (!isCopied) return notify("The browser does not allow copying.");
+  }
+  notify("Copied.");
+}
+
+export const button = (text, onclick, attributes = {}) => h("button", { type: "button", onclick, ...attributes }, text);
+
+/** Shows a text with a button that copies it. */
+export const copyable = (text) =>
+  h(
+    "span.copyable",
+    h("code", text),
+    button("copy", () => copy(text), { "aria-label": `copy ${text}` }),
+  );
+
+/** Shows what `view` makes of the value of a read, or why there is none. */
+export function shown(read, view) {
+  // The banner tells of an agent that does not answer at all.
+  const isOld =
+    read.error?.status > 0 &&
+    h("p.problem", { key: "old" }, `This is ${age(read.times[0])} old: ${read.error.message}`);
+  if (read.value !== undefined) return isOld ? [isOld, view(read.value)] : view(read.value);
+  if (!read.error) return h("p.dim", "Loading…");
+  const { status, message } = read.error;
+  if (status === 403)
+    return h("p.problem", `Your token may not read this: ${message}. `, link("login", "", "Use another token"));
+  // Servers of Consul, and earlier ones of herald, lack some methods.
+  return h(
+    "p.problem",
+    message.includes("can't find method") ? "The servers of this datacenter do not have this." : message,
+  );
+}
+
+export const section = (title, ...content) => h("section", { key: title.split(" · ")[0] }, h("h2", title), content);
+
+/** Lists pairs of a term and its value; those without a value are left out. */
+export const facts = (pairs) =>
+  h(
+    "dl",
+    pairs.filter(([, value]) => value || value === 0).map(([term, value]) => [h("dt", term), h("dd", value)]),
+  );
+
+/** Shows metadata. A value becomes a link only if it is an address of the web. */
+export const metadata = (pairs) =>
+  joined(
+    Object.entries(pairs ?? {})
+      .filter(([, value]) => value)
+      .map(([key, value]) => [
+        `${key}=`,
+        /^https?:\/\/\S+$/.test(value) ? h("a", { href: value, rel: "noreferrer" }, value) : value,
+      ]),
+  );
+
+/** Makes a list of rows; `kind` names its columns in console.css. */
+export const rows = (kind, items) => items.length > 0 && h(`ul.rows.${kind}`, items);
+
+/** Makes a list that draws only the rows near the window. They have one height; a page has one such list. */
+export function longRows(kind, items, draw) {
+  if (items.length <= 5 * SPARE_ROWS) return rows(kind, items.map(draw));
+  const list = document.querySelector(".long");
+  const height = list?.firstElementChild?.getBoundingClientRect().height || 40;
+  const count = Math.ceil(innerHeight / height) + 2 * SPARE_ROWS;
+  const above = Math.floor(-(list?.getBoundingClientRect().top ?? 0) / height) - SPARE_ROWS;
+  const first = Math.max(0, Math.min(above, items.length - count));
+  const drawn = items.slice(first, first + count);
+  const style = {
+    paddingTop: `${first * height}px`,
+    paddingBottom: `${(items.length - first - drawn.length) * height}px`,
+  };
+  return h(`ul.rows.long.${kind}`, { key: "long", style }, drawn.map(draw));
+}
+
+/** Makes a list of the first 100 rows, with a button for more. */
+export function someRows(visit, kind, items, draw) {
+  const count = Number(visit.query.rows) || 100;
+  const more =
+    items.length > count &&
+    h(
+      "p",
+      button(`Show more of ${items.length}`, () => visit.set({ rows: count * 2 })),
+    );
+  return [rows(kind, items.slice(0, count).map(draw)), more];
+}
+
+/** Wraps a function so that it runs again only for other arguments. Scrolling redraws often. */
+export function remembered(compute) {
+  let [last, result] = [[], undefined];
+  return (...values) => {
+    if (values.some((value, place) => value !== last[place])) [last, result] = [values, compute(...values)];
+    return result;
+  };
+}
+
+/** Makes a field that is a parameter of the address. */
+export const field = (visit, name, label, attributes = {}) =>
+  h(
+    "label",
+    label,
+    h("input", {
+      value: visit.query[name],
+      oninput: (event) => visit.set({ [name]: event.target.value }),
+      ...attributes,
+    }),
+  );
+
+/** Makes a choice that is a parameter of the address. The first option is the default. */
+export const choice = (visit, name, label, options) =>
+  h(
+    "label",
+    label,
+    h(
+      "select",
+      { value: visit.query[name] || options[0], onchange: (event) => visit.set({ [name]: event.target.value }) },
+      options.map((option) => h("option", option)),
+    ),
+  );
+
+/** Tells whether any of the texts contains `wanted`, in any case of letters. */
+export const contains = (wanted = "", ...texts) =>
+  texts.some((text) => text?.toLowerCase().includes(wanted.toLowerCase()));
+
+/** Draws a service of the overview. */
+export function serviceRow({ Name, Status, Up, All, Since, Output, Count, Tags = [] }) {
+  const word = { critical: "down", warning: "degraded", passing: "well" }[Status];
+  return h(
+    `li.is-${Status}`,
+    { key: Name },
+    h("span.name", link("services", Name)),
+    mark(Status, word),
+    h("span", `${Up} of ${All} up`),
+    since(Since),
+    h("span.why", Output ? [Count > 1 && `${Count} × `, h("code", Output)] : Tags.join(", ")),
+  );
+}
+
+/** Draws a node of the overview, with one more cell. */
+export function nodeRow({ Name, Address, Status, HasAgent, Up, All, Since, Output, Meta }, more) {
+  const word = Status === "passing" ? (HasAgent ? "alive" : "no agent") : Status;
+  return h(
+    `li.is-${Status}`,
+    { key: Name },
+    h("span.name", link("nodes", Name)),
+    mark(Status, word),
+    h("span", Address),
+    h("span", `${Up} of ${All} up`),
+    Status === "passing" ? h("span.dim", more) : since(Since),
+    h("span.why", Output ? h("code", Output) : metadata(Meta)),
+  );
+}
+
+/** Draws an entry of the history. It links to its service, or else to its node. */
+export function changeRow({ ID, Time, Kind, Text, Service, Node, From, To, Output }) {
+  const status = { failed: "critical", doubted: "warning", maintenance: "warning", alive: "passing" }[To] ?? To;
+  const isMove = Kind !== "leadership" || From;
+  return h(
+    "li",
+    { key: ID },
+    clock(Time),
+    h("span.text", Service ? link("services", Service, Text) : link("nodes", Node, Text)),
+    h("span.dim", isMove && joined([From, Object.hasOwn(SIGNS, status) ? mark(status, To) : To], " → ")),
+    h("span.why", h("code", { title: Output }, firstLine(Output))),
+  );
+}
