@@ -1,0 +1,320 @@
+// The pages of the cluster and of DNS, with the figures of this agent. Nothing here needs a leader.
+
+import { dig, herald, nameOf, operand, send, withQuery } from "../api.js";
+import { h } from "../dom.js";
+import { SAMPLE_SECONDS } from "../visit.js";
+import {
+  button,
+  choice,
+  copyable,
+  facts,
+  field,
+  firstLine,
+  href,
+  joined,
+  link,
+  mark,
+  rows,
+  section,
+  several,
+  shown,
+  since,
+  someRows,
+} from "../widgets.js";
+
+/** The words for the status of a member. */
+const STATES = ["unknown", "alive", "leaving", "left", "failed"];
+const LOG_CHARACTERS_MAX = 30000;
+
+/** The servers and their quorum, the members, and this agent with its log. Nothing here needs a leader. */
+export function clusterPage(visit) {
+  // A server may fail or lose its vote, and no index moves.
+  const overview = visit.follow("internal/ui/overview", () => SAMPLE_SECONDS);
+  const members = visit.every(2 * SAMPLE_SECONDS, "agent/members");
+  const agent = visit.every(SAMPLE_SECONDS, "agent/self");
+  const datacenters = visit.every(60, "coordinate/datacenters");
+  const metrics = readMetrics(visit);
+  const log = logOf(visit);
+
+  const servers = (all) => {
+    const known = all.filter(({ Tags }) => Tags.role === "consul");
+    // The log may have a voter that gossip has forgotten.
+    const names = new Set([...known, ...(overview.value?.Servers ?? [])].map(({ Name }) => Name));
+    return rows(
+      "servers",
+      [...names].sort().map((name) =>
+        serverRow(
+          name,
+          known.find((it) => it.Name === name),
+          overview.value,
+        ),
+      ),
+    );
+  };
+  const own = ({ Config, Stats: { raft, serf_lan } }) =>
+    facts([
+      ["Agent", [link("nodes", Config.NodeName), Config.Server ? ", a server" : ", a client"]],
+      ["Log", raft && `${raft.applied_index} of ${raft.last_log_index} entries applied, term ${raft.term}`],
+      ["Leader heard", raft && raft.state !== "Leader" && raft.last_contact],
+      ["Writes", raft && shown(metrics, () => rateOf(metrics, "raft_commands_applied_total"))],
+      ["Gossip", serf_lan.encrypted === "true" ? "encrypted" : "not encrypted"],
+      ["Other datacenters", datacenters.value && (others(datacenters.value, Config.Datacenter) || "none")],
+    ]);
+  return () => ({
+    ...quorum(overview.value),
+    body: [
+      overview.value === undefined && shown(overview),
+      section("Servers", shown(members, servers)),
+      section("Clients", shown(members, clients)),
+      section("This agent", shown(agent, own), log()),
+    ],
+    command: agent.value?.Config.Server ? herald("operator raft list-peers") : herald("members"),
+  });
+}
+
+function quorum(overview) {
+  if (!overview) return { title: "Cluster" };
+  const { Alive, All } = overview.Voters;
+  const spare = Alive - (Math.floor(All / 2) + 1);
+  const outlook = spare < 0 ? `${-spare} more must come back` : spare === 0 ? "no other may fail" : `${spare} may fail`;
+  if (All === 1) return { title: "One server: there is no spare", status: overview.Leader ? "" : "critical" };
+  const status = spare < 0 || !overview.Leader ? "critical" : Alive < All ? "warning" : "passing";
+  return { title: `${Alive} of ${All} servers vote: ${outlook}`, status };
+}
+
+function serverRow(Name, member, overview) {
+  const voter = overview?.Servers.find((it) => it.Name === Name);
+  const address = voter?.Address ?? `${member.Addr}:${member.Tags.port}`;
+  // The overview is newer than the list of members.
+  const listed = STATES[member?.Status ?? 0];
+  const state = !voter ? listed : voter.Alive ? "alive" : listed === "alive" ? "failed" : listed;
+  const role = !overview ? "" : voter?.Leader ? "leader" : voter ? "follower" : "no vote";
+  const advice = overview?.Leader
+    ? ["It still has a vote. To take that away: ", copyable(herald("operator raft remove-peer", `-address=${address}`))]
+    : "It still has a vote. Start it again; if it is lost for good, see `herald operator raft recover -h`.";
+  return h(
+    "li",
+    { key: Name },
+    h("span.name", link("nodes", Name)),
+    mark(state === "alive" ? "passing" : voter ? "critical" : "warning", state),
+    h("span", role),
+    h("span", address),
+    h("span.dim", member && versionOf(member)),
+    voter && state !== "alive" && h("span.whole", advice),
+  );
+}
+
+export const versionOf = ({ Tags }) => Tags.impl ?? `Consul ${Tags.build}`;
+
+function clients(members) {
+  const states = members.filter(({ Tags }) => Tags.role !== "consul").map(({ Status }) => STATES[Status]);
+  const counts = STATES.map(
+    (state) => states.includes(state) && `${states.filter((it) => it === state).length} ${state}`,
+  );
+  return h("p", link("nodes", "", several(states.length, "client")), states.length > 0 && ": ", joined(counts));
+}
+
+function others(datacenters, own) {
+  const here = datacenters.find(({ Datacenter }) => Datacenter === own)?.Coordinates[0]?.Coord;
+  const named = datacenters.filter(({ Datacenter }) => Datacenter !== own);
+  return named
+    .map(({ Datacenter, Coordinates }) => `${Datacenter} ${roundTrip(here, Coordinates[0]?.Coord)}`)
+    .join(", ");
+}
+
+/** Makes the view of the agent's log. It holds a connection, so it runs only on request and while it is seen. */
+function logOf(visit) {
+  let text = "";
+  let controller = null;
+  const stop = () => controller?.abort();
+  visit.ended.addEventListener("abort", stop);
+  document.addEventListener("visibilitychange", stop, { signal: visit.ended });
+  const start = async () => {
+    controller = new AbortController();
+    visit.redraw();
+    try {
+      const response = await send("agent/monitor?loglevel=info", { signal: controller.signal });
+      const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+      for (let part; !(part = await reader.read()).done; visit.redraw())
+        text = (text + part.value).slice(-LOG_CHARACTERS_MAX);
+    } catch (error) {
+      if (!controller.signal.aborted) text += `${error.message}\n`;
+    }
+    controller = null;
+    visit.redraw();
+  };
+  return () => [
+    h("p", controller ? button("Stop the log", stop) : button("Follow the log", start)),
+    (controller || text) && h("pre", { key: "log" }, text || "Waiting for a line…"),
+  ];
+}
+
+const TYPES = ["A", "AAAA", "SRV", "TXT", "ANY", "PTR", "NS", "SOA"];
+
+/** Asks this agent's DNS a question, and explains the answer. */
+export function dnsPage(visit) {
+  const agent = visit.once("agent/self");
+  const question = () => ({
+    name: visit.query.name?.trim() || (agent.value && nameOf("consul", agent.value)),
+    type: visit.query.type || "A",
+  });
+  // Any change of health may change the answer.
+  visit.follow("internal/ui/overview");
+  const explanation = visit.along(() => question().name && withQuery("dns/explain", question()));
+  const isUnknown = () => explanation.value?.Answers[0].Status === "NXDOMAIN";
+  const services = visit.once(() => isUnknown() && "catalog/services");
+  const metrics = readMetrics(visit);
+
+  const explained = (value) => {
+    const meant = agent.value && services.value && nearest(value.Name, Object.keys(services.value));
+    const name = meant && nameOf(meant, agent.value);
+    const sections = Object.entries(value.Records).filter(([, records]) => records.length);
+    return [
+      facts([
+        ["Meaning", value.Meaning],
+        ["Did you mean", name && h("a", { href: href("dns", "", { name, type: value.Type }) }, name)],
+        ["Service", value.Instances && link("services", value.Service)],
+        ["TTL", ttlOf(value)],
+        ["Ask it yourself", agent.value && copyable(dig(agent.value, value.Name, value.Type))],
+        ...value.Notes.map((note) => ["Note", note]),
+      ]),
+      section("What each client gets", answerRows(value)),
+      value.Instances &&
+        section(
+          `Instances · ${value.Instances.Included} of ${value.Instances.Registered} in the answer`,
+          someRows(visit, "reports", value.Instances.List, reportRow),
+        ),
+      section(
+        "The answer",
+        h(
+          "pre",
+          [
+            `;; status: ${value.Answers[1].Status}`,
+            ...sections.map(([title, records]) => `\n;; ${title.toUpperCase()} SECTION:\n${records.join("\n")}`),
+          ].join("\n"),
+        ),
+      ),
+    ];
+  };
+  return () => ({
+    title: "DNS",
+    body: [
+      h(
+        "div.filters",
+        field(visit, "name", "Name", { placeholder: question().name, size: 40, spellcheck: "false" }),
+        choice(visit, "type", "Type", TYPES),
+      ),
+      h("div", shown(question().name ? explanation : agent, explained)),
+      section(
+        "This agent now",
+        shown(metrics, () => traffic(metrics)),
+      ),
+    ],
+    command: question().name && herald("explain", operand(question().name), question().type),
+  });
+}
+
+export const ttlOf = ({ TTL }) => TTL && `Clients keep the answer for ${TTL.Seconds} s (${TTL.Source}).`;
+
+/** Lists the answer of each kind of client. */
+export const answerRows = ({ Answers }) =>
+  rows(
+    "answers",
+    Answers.map(({ Client, Status, Records, Octets, Truncated, Limit, ExtendedErrors }) =>
+      h(
+        "li",
+        { key: Client },
+        h("span", Client),
+        h("span", Status),
+        h("span", `${several(Records, "record")}, ${Octets} octets`),
+        h(
+          "span.why",
+          [Truncated && "truncated", Limit && `leaves out ${Limit}`, ...ExtendedErrors].filter(Boolean).join("; "),
+        ),
+      ),
+    ),
+  );
+
+const reportRow = ({ Node, ID, Included, Reason, Check }) =>
+  h(
+    "li",
+    { key: JSON.stringify([Node, ID]) },
+    h("span.name", ID),
+    Included ? mark("passing", "in") : mark("critical", "out"),
+    h("span", link("nodes", Node)),
+    since(Check?.Since),
+    h("span.text.dim", Reason, Check?.Output && [": ", h("code", firstLine(Check.Output))]),
+  );
+
+function traffic(metrics) {
+  const codes = [...rates(metrics, "dns_answers_total", "rcode")].filter(([, rate]) => rate > 0);
+  const buckets = rates(metrics, "dns_query_seconds_bucket", "le");
+  const [bound] = [...buckets].find(([, rate]) => rate > 0 && rate >= 0.99 * buckets.get("+Inf")) ?? [];
+  return facts([
+    ["Questions", rateOf(metrics, "dns_queries_total")],
+    ["Answers", codes.map(([code, rate]) => `${code} ${perSecond(rate)}`).join(", ")],
+    ["99 % answered within", bound && (bound === "+Inf" ? "more than 0.5 s" : duration(Number(bound)))],
+    ["Dropped", rateOf(metrics, "dns_(?:dropped|shed|kernel_drops)_total")],
+  ]);
+}
+
+/** Finds the service that is at most two edits away from a label of the name. */
+function nearest(name, services) {
+  const labels = name.split(".");
+  const label = labels[Math.max(0, labels.indexOf("service") - 1)].replace(/^_/, "");
+  const near = services
+    .filter((it) => Math.abs(it.length - label.length) <= 2)
+    .map((it) => ({ it, edits: edits(label, it.toLowerCase()) }));
+  return near.filter(({ edits }) => edits <= 2).sort((a, b) => a.edits - b.edits)[0]?.it;
+}
+
+/** Gives the Levenshtein distance. */
+function edits(from, to) {
+  let above = Array.from({ length: to.length + 1 }, (_, place) => place);
+  for (let line = 0; line < from.length; line++) {
+    const row = [line + 1];
+    for (let place = 0; place < to.length; place++) {
+      row.push(Math.min(above[place + 1] + 1, row[place] + 1, above[place] + Number(from[line] !== to[place])));
+    }
+    above = row;
+  }
+  return above[to.length];
+}
+
+const readMetrics = (visit) => visit.every(SAMPLE_SECONDS, "agent/metrics?format=prometheus");
+
+/** Sums the samples of a metric by the value of one label. The agent's prefix may be any. */
+function sums(text, name, label) {
+  const found = new Map();
+  for (const [, labels = "", value] of text.matchAll(new RegExp(`^\\w*${name}(\\{.*\\})? (\\S+)$`, "gm"))) {
+    const key = labels.match(new RegExp(`\\b${label}="([^"]*)"`))?.[1] ?? "";
+    found.set(key, (found.get(key) ?? 0) + Number(value));
+  }
+  return found;
+}
+
+/** Gives the growth of a counter per second between the last two reads, by the value of one label. */
+function rates({ value, previous, times }, name, label = "none") {
+  const before = sums(previous ?? value, name, label);
+  const seconds = (times[0] - times[1]) / 1000;
+  // A counter that fell belongs to an agent that has started again.
+  return new Map(
+    [...sums(value, name, label)].map(([key, sum]) => [key, Math.max(0, sum - (before.get(key) ?? 0)) / seconds]),
+  );
+}
+
+const perSecond = (rate = 0) => `${rate.toLocaleString("en", { maximumFractionDigits: rate < 10 ? 1 : 0 })}/s`;
+
+/** Shows the rate of a counter. It takes two reads. */
+const rateOf = (metrics, name) => (metrics.previous ? perSecond(rates(metrics, name).get("")) : "measuring…");
+
+const duration = (seconds) =>
+  seconds < 0.001 ? `${Math.round(seconds * 1e6)} µs` : `${(seconds * 1000).toFixed(1)} ms`;
+
+/** Estimates the round-trip time between two coordinates, as `herald rtt` does. */
+export function roundTrip(from, to) {
+  if (!from || !to) return "";
+  const distance = Math.hypot(...from.Vec.map((value, axis) => value - to.Vec[axis])) + from.Height + to.Height;
+  const adjusted = distance + from.Adjustment + to.Adjustment;
+  return duration(adjusted > 0 ? adjusted : distance);
+}

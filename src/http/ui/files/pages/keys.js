@@ -1,0 +1,373 @@
+// The pages of keys and sessions. Every write of keys is a transaction.
+
+import { curl, get, herald, operand, octetsOf, parse, put, segment, stringify, textOf, valueOf } from "../api.js";
+import { ask, attempt, done, writeButton } from "../controls.js";
+import { h } from "../dom.js";
+import { SAMPLE_SECONDS } from "../visit.js";
+import {
+  button,
+  choice,
+  contains,
+  copy,
+  copyable,
+  facts,
+  field,
+  href,
+  joined,
+  link,
+  longRows,
+  remembered,
+  several,
+  shown,
+  someRows,
+} from "../widgets.js";
+
+const HEX_OCTETS_MAX = 1024;
+
+/** Unsaved texts by the address of their page, each with the entry that it began with. They outlast a look at another page. */
+const drafts = new Map();
+addEventListener("beforeunload", (event) => [...drafts.values()].some((it) => it.isChanged) && event.preventDefault());
+
+const select = remembered((listed, folder, find) =>
+  (listed ?? [])
+    .filter((it) => !find || (it.Key ? contains(find, it.Key, textOf(it.Value)) : contains(find, it)))
+    .map((it) => it.Key ?? it)
+    .filter((key) => key !== folder),
+);
+
+/** Keys: a folder on the left, and a key on the right. Every write is a transaction with a condition. */
+export function kvPage(visit) {
+  const folder = visit.name.replace(/[^/]*$/, "");
+  const key = visit.name === folder ? "" : visit.name;
+  const how = () =>
+    !visit.query.find ? "keys&separator=/" : visit.query.in === "paths and values" ? "recurse" : "keys";
+  // The index of a folder moves with each key below it.
+  const listed = visit.follow(() => `kv/${segment(folder)}?${how()}`);
+  const entry = visit.along(key && `kv/${segment(key)}`);
+
+  const row = (name) =>
+    h(
+      "li",
+      { key: name },
+      h(
+        "span.name",
+        h("a", { href: href("kv", name), "aria-current": name === key && "true" }, name.slice(folder.length)),
+      ),
+    );
+  const list = (all) => longRows("names", select(all, folder, visit.query.find ?? ""), row) || h("p", "No keys.");
+  const create = async () => {
+    const name = await ask("Name the new key", "Slashes make folders. Nothing is written until you save.", {
+      label: "Key",
+      value: folder,
+      required: true,
+    });
+    if (name !== null) location.hash = href("kv", name.replace(/^\/+|\/+$/g, ""));
+  };
+  return () => ({
+    title: visit.name || "Key/Value",
+    above: visit.name && ancestors(visit.name),
+    body: h(
+      "div.split",
+      key &&
+        h(
+          "div.value",
+          { key: "value" },
+          shown(entry, (found) => keyView(visit, key, found?.[0])),
+        ),
+      h(
+        "div.folder",
+        { key: "folder" },
+        h(
+          "div.filters",
+          field(visit, "find", "Search below this folder"),
+          choice(visit, "in", "In", ["paths", "paths and values"]),
+        ),
+        h("p.buttons", writeButton("New key", create)),
+        !key && folderButtons(visit, folder),
+        shown(listed, list),
+      ),
+    ),
+    command: key ? herald("kv get", operand(key)) : herald("kv get", "-recurse", operand(folder)),
+  });
+}
+
+/** Links to the folders above a name. */
+function ancestors(name) {
+  const parts = name.replace(/\/$/, "").split("/").slice(0, -1);
+  return [
+    link("kv", "", "Key/Value"),
+    parts.map((part, place) => [" / ", link("kv", `${parts.slice(0, place + 1).join("/")}/`, part)]),
+  ];
+}
+
+function keyView(visit, key, entry) {
+  if (drafts.has(href("kv", key))) return editor(visit, key, entry);
+  const edit = () => {
+    drafts.set(href("kv", key), { base: entry, text: textOf(entry?.Value), isChanged: false });
+    visit.redraw();
+    requestAnimationFrame(() => document.querySelector("textarea")?.focus());
+  };
+  if (!entry) return [h("p", "This key does not exist."), writeButton("Create it", edit)];
+  const remove = async () => {
+    if ((await ask(`Delete ${key}`, "The servers delete this one key, and its lock if it has one.")) === null) return;
+    await transact(visit, [erase(entry)]);
+    done(`Deleted ${key}.`, () => transact(visit, [write(key, entry, 0)]));
+  };
+  const text = textOf(entry.Value);
+  return [
+    valueView(entry),
+    h(
+      "p.buttons",
+      text !== null && [writeButton("Edit", edit), button("Copy value", () => copy(text))],
+      writeButton("Delete", remove),
+    ),
+    facts([
+      ["Locked by", entry.Session && h("a", { href: href("sessions", "", { find: entry.Session }) }, entry.Session)],
+      ["Flags", entry.Flags !== "0" && entry.Flags],
+      ["Indexes", `created at ${entry.CreateIndex}, changed at ${entry.ModifyIndex}`],
+    ]),
+  ];
+}
+
+function valueView({ Value }) {
+  const octets = octetsOf(Value);
+  const hex = () =>
+    Array.from(octets.slice(0, HEX_OCTETS_MAX), (octet) => octet.toString(16).padStart(2, "0")).join(" ");
+  const text = textOf(Value);
+  const [kind, content] =
+    text === null ? ["Binary", hex() + (octets.length > HEX_OCTETS_MAX ? " …" : "")] : formatted(text);
+  return [h("p.dim", `${kind}, ${several(octets.length, "octet")}`), h("pre", content)];
+}
+
+/** Names the format of a text. JSON is indented only where that changes nothing else, such as a long number. */
+function formatted(text) {
+  try {
+    const value = JSON.parse(text);
+    if (value instanceof Object)
+      return ["JSON", JSON.stringify(value) === text.trim() ? JSON.stringify(value, null, 2) : text];
+  } catch {
+    // It is some other text.
+  }
+  return [/^(---|[\w.-]+:( |$))/m.test(text) ? "YAML" : "Text", text];
+}
+
+function editor(visit, key, entry) {
+  const page = href("kv", key);
+  const draft = drafts.get(page);
+  const close = () => {
+    drafts.delete(page);
+    visit.redraw();
+  };
+  const saveOver = (base) => async () => {
+    const typed = draft.text;
+    // A text area makes line feeds of all line ends.
+    const text = textOf(base?.Value)?.includes("\r\n") ? typed.replace(/\r?\n/g, "\r\n") : typed;
+    const [saved] = await transact(visit, [
+      write(key, { Value: valueOf(text), Flags: base?.Flags }, base?.ModifyIndex ?? 0),
+    ]);
+    // A write may wait for an election; what was typed meanwhile stays a draft.
+    if (draft.text === typed) close();
+    else draft.base = { ...saved, Value: valueOf(text) };
+    done(`Saved ${key}.`, () => transact(visit, [base ? write(key, base, saved.ModifyIndex) : erase(saved)]));
+  };
+  const oninput = ({ target }) => Object.assign(draft, { text: target.value, isChanged: true });
+  const isOvertaken = entry?.ModifyIndex !== draft.base?.ModifyIndex;
+  return [
+    h("label", "Your value", h("textarea", { rows: 14, spellcheck: "false", value: draft.text, oninput })),
+    h("p.dim", "The servers keep it. Programs that watch this key see it at once."),
+    h(
+      "p.buttons",
+      !isOvertaken && writeButton(`Save ${key}`, saveOver(draft.base)),
+      button("Discard", close, { key: "discard" }),
+    ),
+    isOvertaken &&
+      h(
+        "div.overtaken",
+        { role: "alert" },
+        h("p.problem", `Somebody has ${entry ? "changed" : "deleted"} this key since you began.`),
+        entry && valueView(entry),
+        h("p", writeButton("Save mine in its place", saveOver(entry))),
+      ),
+  ];
+}
+
+/** Most keys and most characters of values in one transaction; a key takes up to three of its 128 operations. */
+const KEYS_MAX = 42;
+const CHARACTERS_MAX = 400000;
+
+/** Describes a write that happens only if the key has this index; 0 demands that it is missing. */
+const write = (Key, { Value, Flags }, Index) => ({ Verb: "cas", Key, Value: Value ?? "", Flags, Index });
+
+/** Describes a removal that happens only if the key is unchanged. */
+const erase = ({ Key, ModifyIndex }) => ({ Verb: "delete-cas", Key, Index: ModifyIndex });
+
+/** Carries out operations on keys, all or none. Gives the keys that were written. */
+async function transact(visit, operations) {
+  try {
+    const response = await put(visit.here("txn"), stringify(operations.map((KV) => ({ KV }))));
+    return parse(await response.text()).Results?.map(({ KV }) => KV);
+  } catch (error) {
+    const key = error.status === 409 && operations[Number(error.message.match(/"OpIndex":\s*(\d+)/)?.[1])]?.Key;
+    if (key) error.message = `${key} was written by somebody else. This write changed nothing.`;
+    throw error;
+  }
+}
+
+/** Carries out the operations of each entry, in as few transactions as the limits allow. */
+async function transactAll(visit, entries, operationsOf) {
+  for (let first = 0, end = 0; first < entries.length; first = end) {
+    let characters = 0;
+    do characters += entries[end++].Value?.length ?? 0;
+    while (
+      end < entries.length &&
+      end - first < KEYS_MAX &&
+      characters + (entries[end].Value?.length ?? 0) < CHARACTERS_MAX
+    );
+    await transact(visit, entries.slice(first, end).flatMap(operationsOf)).catch((error) => {
+      if (first > 0) error.message += ` The ${several(first, "key")} before ${entries[first].Key} are done.`;
+      throw error;
+    });
+  }
+}
+
+/** Makes the buttons of a folder. Its name ends with a slash, or is empty for the root. */
+function folderButtons(visit, folder) {
+  const read = async (how, prefix = folder) => (await get(visit.here(`kv/${segment(prefix)}?${how}`))).value ?? [];
+  const everywhere = "The servers keep that; programs that watch these keys see it at once.";
+
+  const download = async () => {
+    const entries = (await read("recurse&stale")).map(({ Key, Flags, Value }) => ({
+      key: Key,
+      flags: Flags,
+      value: Value ?? "",
+    }));
+    const address = URL.createObjectURL(new Blob([stringify(entries, "\t")]));
+    Object.assign(document.createElement("a"), {
+      href: address,
+      download: `${folder.slice(0, -1) || "keys"}.json`,
+    }).click();
+    URL.revokeObjectURL(address);
+  };
+  const upload = async () => {
+    const text = "The file is one of Download or `herald kv export`. Its keys get the names that they have in it.";
+    const file = await ask("Choose a file", text, { label: "File", type: "file", required: true });
+    if (file === null) return;
+    const listed = parse(await file.text());
+    const isKey = (it) => typeof it?.key === "string" && typeof it.value === "string";
+    if (!Array.isArray(listed) || !listed.length || !listed.every(isKey))
+      throw new Error("This file is no list of keys.");
+    const verb = `Write ${several(listed.length, "key")}`;
+    if (
+      (await ask(
+        verb,
+        `${listed[0].key} is the first. Keys that exist are replaced, without an undo. ${everywhere}`,
+      )) === null
+    )
+      return;
+    const entries = listed.map(({ key, flags, value }) => ({ Verb: "set", Key: key, Flags: flags, Value: value }));
+    await transactAll(visit, entries, (entry) => entry);
+    done(`Wrote ${several(entries.length, "key")}.`);
+  };
+  const transfer = (verb) => async () => {
+    const keys = several((await read("keys")).length, "key");
+    const text = `No key is replaced, and locks are not taken along. ${everywhere}`;
+    const answer = await ask(`${verb} ${keys}`, text, { label: "To the folder", value: folder, required: true });
+    if (answer === null) return;
+    const target = answer.replace(/\/*$/, "/").replace(/^\/+/, "");
+    const entries = await read("recurse");
+    const nameOf = (entry) => target + entry.Key.slice(folder.length);
+    // A transaction would stop at a key that exists, but only after those before it have been carried out.
+    const existing = new Set(await read("keys", target));
+    const taken = entries.map(nameOf).find((name) => existing.has(name));
+    if (taken) throw new Error(`${taken} exists already. Nothing was changed.`);
+    await transactAll(visit, entries, (entry) => [
+      { Verb: "check-index", Key: entry.Key, Index: entry.ModifyIndex },
+      write(nameOf(entry), entry, 0),
+      ...(verb === "Move" ? [erase(entry)] : []),
+    ]);
+    location.hash = href("kv", target);
+    done(`${target || "The root"} has the ${several(entries.length, "key")} now.`);
+  };
+  const remove = async () => {
+    const keys = several((await read("keys")).length, "key");
+    const pattern = folder.slice(0, -1).replace(/[\\^$.*+?()[\]{}|/]/g, "\\$&") + "\\/?";
+    const input = { label: `Type ${folder} to confirm`, pattern, required: true };
+    if ((await ask(`Delete ${keys}`, `All keys in ${folder} go, without an undo. ${everywhere}`, input)) === null)
+      return;
+    await transact(visit, [{ Verb: "delete-tree", Key: folder }]);
+    done(`Deleted ${folder}.`);
+  };
+  return h(
+    "p.buttons",
+    button("Download", () => attempt(download)),
+    writeButton("Upload", upload),
+    folder && [
+      writeButton("Copy", transfer("Copy")),
+      writeButton("Rename", transfer("Move")),
+      writeButton("Delete folder", remove),
+    ],
+  );
+}
+
+const KEYS_SHOWN = 10;
+
+/** Sessions with the keys that they hold, and what would end each of them. */
+export function sessionsPage(visit) {
+  const sessions = visit.follow("session/list");
+  // A lock changes no session, and only the leader knows the time that is left.
+  const locks = visit.every(SAMPLE_SECONDS, "internal/ui/locks");
+  const timed = visit.every(SAMPLE_SECONDS, () => sessions.hasLeader && "session/list", { stale: false });
+
+  const keysOf = ({ ID }) => locks.value?.filter(({ Session }) => Session === ID).map(({ Key }) => Key);
+  const row = (session) => {
+    const { ID, Name, Node, TTL, Behavior, LockDelay, Checks, NodeChecks, ServiceChecks } = session;
+    const keys = keysOf(session);
+    const left = timed.value?.find((it) => it.ID === ID)?.ExpiresIn;
+    const checks = [...new Set([Checks, NodeChecks, ServiceChecks?.map((it) => it.ID)].flatMap((it) => it ?? []))];
+    const ends = [
+      checks.length > 0 && `${checks.join(" or ")} turns critical`,
+      TTL && `it is not renewed (TTL ${TTL})`,
+      "its node is removed",
+    ];
+    const then = `its keys are ${Behavior === "delete" ? "deleted" : "released"}, and cannot be locked for ${LockDelay / 1e9} s`;
+    const destroy = async () => {
+      const text = `The servers end this session for good: ${then}. Its holder may go on working until it notices.`;
+      if ((await ask(`End session ${Name || ID}`, text)) === null) return;
+      await put(visit.here(`session/destroy/${ID}`));
+      done("The session has ended.");
+    };
+    const held =
+      keys &&
+      (keys.length
+        ? [
+            joined(keys.slice(0, KEYS_SHOWN).map((key) => link("kv", key))),
+            keys.length > KEYS_SHOWN && ` … (${keys.length})`,
+          ]
+        : "no keys");
+    return h(
+      "li",
+      { key: ID },
+      h("span.name", Name || "Without a name"),
+      facts([
+        ["Node", link("nodes", Node)],
+        ["Id", copyable(ID)],
+        ["Holds", held ?? shown(locks)],
+        ["Time left", left],
+        ["Ends when", `${ends.filter(Boolean).join(", or ")}; then ${then}`],
+      ]),
+      h("span", writeButton("End session", destroy)),
+    );
+  };
+  const list = (all) => {
+    const found = all.filter(({ ID, Name, Node }) => contains(visit.query.find, ID, Name, Node));
+    return found.length
+      ? someRows(visit, "sessions", found, row)
+      : h("p", "No sessions. Programs make them to hold locks on keys.");
+  };
+  return () => ({
+    title: "Sessions",
+    below: sessions.value && several(sessions.value.length, "session"),
+    body: [h("div.filters", field(visit, "find", "Name, node or id")), shown(sessions, list)],
+    command: curl("session/list?pretty"),
+  });
+}

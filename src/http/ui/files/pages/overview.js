@@ -1,0 +1,251 @@
+// The pages that span everything: the overview, the history and the search.
+
+import { curl, herald, textOf, withQuery } from "../api.js";
+import { h } from "../dom.js";
+import {
+  button,
+  changeRow,
+  choice,
+  contains,
+  copyable,
+  field,
+  firstLine,
+  grouped,
+  joined,
+  link,
+  longRows,
+  mark,
+  nodeRow,
+  rows,
+  section,
+  serviceRow,
+  several,
+  shown,
+  since,
+} from "../widgets.js";
+
+/** The first page: whether everything is all right, and if not, why and since when. */
+export function overviewPage(visit) {
+  // Without a leader no index moves, though servers come and go.
+  const overview = visit.follow("internal/ui/overview", () => (overview.hasLeader ? 55 : 3));
+  return () => ({
+    title: overview.value?.Headline ?? "Overview",
+    status: overview.value?.Status,
+    below: overview.value && summary(overview.value),
+    body: shown(overview, body),
+    command: herald("status"),
+  });
+}
+
+const summary = ({ Voters, Leader, Services, Instances, Nodes }) =>
+  joined(
+    [
+      link("cluster", "", `${Voters.Alive} of ${several(Voters.All, "server")}`),
+      Leader && `leader ${Leader}`,
+      link("services", "", several(Services.All, "service")),
+      `${grouped(Instances.Up)} of ${several(Instances.All, "instance")} up`,
+      link("nodes", "", several(Nodes.All, "node")),
+    ],
+    " · ",
+  );
+
+function body({ Services, Instances, Empty, CauseCount, Causes, Troubled, Recent, Hidden }) {
+  const more = (listed, all, text) => all > listed && h("p", link("services", "", `${all - listed} more ${text}`));
+  const services = (title, all, status) => {
+    const listed = Troubled.filter(({ Status }) => Status === status);
+    return (
+      all > 0 &&
+      section(`${title} · ${all}`, rows("services", listed.map(serviceRow)), more(listed.length, all, "services"))
+    );
+  };
+  const hello = curl("agent/service/register", "-X", "PUT", "-d", '{"Name": "hello", "Port": 8080}');
+  return [
+    Hidden > 0 && h("p.problem", `Your token may not read ${several(Hidden, "row")} of this page.`),
+    Empty && section("Register a service", h("p", "This page changes the moment you run:"), h("p", copyable(hello))),
+    services("Down", Services.Down, "critical"),
+    CauseCount > 0 &&
+      section(
+        `Why · ${several(CauseCount, "cause")} for ${several(Instances.Troubled, "instance")}`,
+        rows("causes", Causes.map(causeRow)),
+        more(Causes.length, CauseCount, "causes"),
+      ),
+    services("Degraded", Services.Degraded, "warning"),
+    Recent.length > 0 &&
+      section("Just now", rows("changes", Recent.map(changeRow)), h("p", link("history", "", "The whole history"))),
+  ];
+}
+
+function causeRow({ Node, Text, Status, Instances, Since, Services, More }) {
+  const named = Services.map(({ Name, Instances: count }) => [link("services", Name), count > 1 && ` (${count})`]);
+  return h(
+    "li",
+    { key: Status + Text },
+    mark(Status),
+    h("span", several(Instances, "instance")),
+    h("span.why", h("code", Node ? link("nodes", Node, Text) : Text)),
+    since(Since),
+    h("span.why", joined(named), More > 0 && ` and ${More} more`),
+  );
+}
+
+const KINDS = ["all", "status", "registration", "deregistration", "membership", "leadership"];
+/** Most changes that the servers keep. */
+const LIMIT_MAX = 10000;
+/** Milliseconds before and after the time that is asked for. */
+const AROUND = 15 * 60000;
+const EVENTS_SHOWN = 20;
+
+/** What has changed and when, by service, node and kind; and the events that this agent has seen. */
+export function historyPage(visit) {
+  const selection = () => {
+    const { service, node, kind, around, limit } = visit.query;
+    // The field gives a time in the viewer's zone; without one this is NaN, which selects all.
+    const time = Date.parse(around);
+    return {
+      service,
+      node,
+      kind: kind !== "all" && kind,
+      since: time - AROUND,
+      until: time + AROUND,
+      limit: Number(limit) || 100,
+    };
+  };
+  const changes = visit.follow(() => withQuery("internal/ui/history", selection()));
+  const events = visit.every(10, "event/list");
+
+  const list = (all) => {
+    const { limit } = selection();
+    const more =
+      all.length === limit &&
+      limit < LIMIT_MAX &&
+      button("Show older changes", () => visit.set({ limit: Math.min(10 * limit, LIMIT_MAX) }));
+    return [longRows("changes", all, changeRow) || h("p", "The servers know of no such change."), h("p", more)];
+  };
+  const eventRow = ({ ID, Name, Payload }) =>
+    h("li", { key: ID }, h("span.text", Name, " ", h("code.dim", textOf(Payload) ?? "binary")));
+  const flags = () => ["service", "node", "kind"].map((name) => selection()[name] && `-${name}=${selection()[name]}`);
+  return () => ({
+    title: "History",
+    below: `The servers keep the newest ${grouped(LIMIT_MAX)} changes.`,
+    body: [
+      h(
+        "div.filters",
+        field(visit, "service", "Service"),
+        field(visit, "node", "Node"),
+        choice(visit, "kind", "Kind", KINDS),
+        field(visit, "around", "Within 15 minutes of", { type: "datetime-local" }),
+      ),
+      shown(changes, list),
+      events.value?.length > 0 &&
+        section(
+          "Events that this agent has seen",
+          rows("names", events.value.slice(-EVENTS_SHOWN).reverse().map(eventRow)),
+        ),
+    ],
+    command: herald("history", ...flags()),
+  });
+}
+
+const RESULTS_MAX = 20;
+/** Fewer characters than these are not sent to the servers: they would select nearly everything. */
+const CHARACTERS_MIN = 3;
+
+/** One search over pages, services, tags, nodes, addresses, outputs of failing checks, and keys. */
+export function searchPage(visit, menu) {
+  const wanted = () => visit.query.q?.trim() ?? "";
+  const isLong = () => wanted().length >= CHARACTERS_MIN;
+  const isAddress = () => /^(\d+\.){2}[\d.]*$|^[\da-f]*:[\da-f:]+$/i.test(wanted());
+  const services = visit.follow("internal/ui/overview/services");
+  const nodes = visit.along("internal/ui/overview/nodes");
+  const keys = visit.every(60, () => isLong() && "kv/?keys");
+  const atAddress = visit.every(60, () => {
+    const filter = ["Service", "Node"].map((owner) => `${owner}.Address contains "${wanted()}"`).join(" or ");
+    return isAddress() && withQuery("internal/ui/services", { filter });
+  });
+  const checks = visit.along(() => {
+    const pattern = JSON.stringify(`(?i)${wanted().replace(/[\\^$.*+?()[\]{}|]/g, "\\$&")}`);
+    return isLong() && withQuery("health/state/any", { filter: `Status != passing and Output matches ${pattern}` });
+  });
+
+  // Enter may come before the results do.
+  let opensFirst = false;
+  addEventListener(
+    "openfirst",
+    () => {
+      opensFirst = true;
+      visit.redraw();
+    },
+    { signal: visit.ended },
+  );
+
+  const results = (title, kind, read, find, draw) =>
+    read.path &&
+    shown(read, (value) => {
+      const found = find(value ?? []);
+      return (
+        found.length > 0 &&
+        section(
+          `${title} · ${found.length}`,
+          rows(
+            kind,
+            found.slice(0, RESULTS_MAX).map((it) => draw(it)),
+          ),
+        )
+      );
+    });
+  const exactFirst = (found) => found.sort((a, b) => Number(b.Name === wanted()) - Number(a.Name === wanted()));
+  const findServices = (all) => {
+    const there = new Set(atAddress.value?.map(({ Name }) => Name));
+    return exactFirst(all.filter(({ Name, Tags = [] }) => there.has(Name) || contains(wanted(), Name, ...Tags)));
+  };
+  const checkRow = ({ Node, CheckID, ServiceName, Status, Output }) =>
+    h(
+      "li",
+      { key: JSON.stringify([Node, CheckID]) },
+      h("span.name", ServiceName ? link("services", ServiceName) : link("nodes", Node)),
+      mark(Status),
+      h("span", Node),
+      h("span"),
+      h("span.why", h("code", firstLine(Output))),
+    );
+  return () => {
+    const pages = { path: "menu", value: menu };
+    const body = wanted() && [
+      results("Services", "services", services, findServices, serviceRow),
+      results(
+        "Nodes",
+        "nodes",
+        nodes,
+        (all) => exactFirst(all.filter(({ Name, Address }) => contains(wanted(), Name, Address))),
+        nodeRow,
+      ),
+      results("Failing checks", "reports", checks, (all) => all, checkRow),
+      results(
+        "Keys",
+        "names",
+        keys,
+        (all) => all.filter((key) => contains(wanted(), key)),
+        (key) => h("li", { key }, link("kv", key)),
+      ),
+      results(
+        "Pages",
+        "names",
+        pages,
+        (all) => all.filter(([, title]) => contains(wanted(), title)),
+        ([name, title]) => h("li", link(name, "", title)),
+      ),
+    ];
+    if (opensFirst && visit.isSettled) {
+      opensFirst = false;
+      queueMicrotask(() => /** @type {HTMLElement} */ (document.querySelector(".rows a"))?.click());
+    }
+    const hint = wanted()
+      ? "Nothing has this text."
+      : "Type a service, tag, node, address, output of a check, key or page.";
+    return {
+      title: "Search",
+      body: body && body.some(Boolean) ? body : h("p", hint),
+      command: herald("catalog services", "-tags"),
+    };
+  };
+}
