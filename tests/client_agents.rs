@@ -82,7 +82,7 @@ mod http {
             let reply = put(agent.http_address(), &path, &body.to_string()).await;
             assert_no_servers(&reply, &path, false);
         }
-        let page = get(agent.http_address(), "/ui/").await;
+        let page = get(agent.http_address(), "/ui/plain").await;
         assert_eq!((page.status, page.text().as_str()), (500, NO_SERVERS));
         agent.stop().await;
     }

@@ -202,7 +202,7 @@ async fn every_read_is_answered_as_by_the_server() {
 async fn the_page_for_people_shows_the_servers_catalog() {
     let pair = Pair::start().await;
     pair.fill().await;
-    let page = get(pair.client.http_address(), "/ui/").await;
+    let page = get(pair.client.http_address(), "/ui/plain").await;
     assert_eq!(page.status, 200, "{}", page.text());
     for text in ["web1", "cache", "bare.example.com"] {
         assert!(page.text().contains(text), "{text}");

@@ -17,6 +17,7 @@ mod beginning;
 mod changing;
 mod clients;
 mod clock;
+mod console;
 mod disk;
 mod doubt;
 mod drain;

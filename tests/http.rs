@@ -147,10 +147,7 @@ mod general_rules {
     async fn the_root_leads_to_the_page_or_names_the_program() {
         let parts = Parts::start().await;
         let reply = get(parts.address, "/").await;
-        assert_eq!(
-            (reply.status, reply.header("Location")),
-            (301, Some("/ui/"))
-        );
+        assert_eq!((reply.status, reply.header("Location")), (301, Some("ui/")));
         let mut without = config();
         without.ui = false;
         let parts = Parts::start_with(without, false).await;
@@ -812,10 +809,10 @@ mod page {
         body["Service"]["Service"] = json!("<script>alert(1)</script>");
         body["Node"] = json!("<img src=x>");
         register(parts.address, body).await;
-        let reply = get(parts.address, "/ui/?name=%22%3E%3Cscript").await;
+        let reply = get(parts.address, "/ui/plain?name=%22%3E%3Cscript").await;
         assert_eq!(reply.status, 200);
         assert!(!reply.text().contains("\"><script"));
-        let reply = get(parts.address, "/ui/").await;
+        let reply = get(parts.address, "/ui/plain").await;
         let text = reply.text();
         assert!(text.contains("&lt;script&gt;alert(1)&lt;/script&gt;"));
         assert!(text.contains("&lt;img src=x&gt;") && text.contains("&lt;n1&gt;"));
@@ -827,7 +824,7 @@ mod page {
                 .starts_with("default-src 'none'")
         );
         assert_eq!(reply.header("X-Content-Type-Options"), Some("nosniff"));
-        assert_eq!(get(parts.address, "/ui/style.css").await.status, 200);
+        assert_eq!(get(parts.address, "/ui/console.css").await.status, 200);
         assert_eq!(get(parts.address, "/ui/x").await.status, 404);
     }
 
@@ -839,11 +836,11 @@ mod page {
                               "Service": {"Service": format!("s{position:03}")}});
             register(parts.address, body).await;
         }
-        let text = get(parts.address, "/ui/").await.text();
+        let text = get(parts.address, "/ui/plain").await.text();
         assert!(text.contains("the first 500 of 600"));
         assert!(!text.contains("s599"));
         assert!(
-            get(parts.address, "/ui/?name=S599")
+            get(parts.address, "/ui/plain?name=S599")
                 .await
                 .text()
                 .contains("s599")

@@ -13,6 +13,7 @@ mod cli;
 mod client_agents;
 mod client_servers;
 mod cluster;
+mod console;
 mod coordinates;
 mod dig;
 mod dns;

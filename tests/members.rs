@@ -267,7 +267,7 @@ async fn an_ipv6_address_of_a_member_stands_in_brackets_on_the_page() {
     let agent = TestAgent::try_with(r#"{"bind_addr": "::1", "ui": true}"#)
         .await
         .unwrap();
-    let page = get(agent.http_address(), "/ui/").await;
+    let page = get(agent.http_address(), "/ui/plain").await;
     let address = format!("<td>[::1]:{}</td>", agent.lan().port());
     assert!(page.text().contains(&address), "{}", page.text());
     agent.stop().await;

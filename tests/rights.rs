@@ -48,7 +48,7 @@ fn paths() -> Vec<String> {
 #[tokio::test]
 async fn every_path_refuses_an_unknown_token() {
     let parts = Parts::guarded_by(Arc::<Tokens>::default()).await;
-    for path in paths().iter().map(String::as_str).chain(["/ui/"]) {
+    for path in paths().iter().map(String::as_str).chain(["/ui/plain"]) {
         let mut statuses = Vec::new();
         for (method, body) in [("GET", ""), ("PUT", BODY), ("POST", BODY), ("DELETE", "")] {
             let body = match path {
@@ -72,7 +72,7 @@ async fn every_path_refuses_an_unknown_token() {
         "/v1/agent/self",
         "/v1/status/leader",
         "/v1/catalog/datacenters",
-        "/ui/",
+        "/ui/plain",
     ] {
         let reply = request(
             parts.address,

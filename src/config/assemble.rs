@@ -22,8 +22,9 @@ pub(super) struct Values {
 pub(super) fn read(tree: &Node) -> Result<Values, Vec<Problem>> {
     let read = document::read(tree.clone(), Dialect::File, |fields| {
         later::take(fields);
-        // `load` makes `ui` of this key before it lays files over each other.
+        // `load` gives these keys their older names before it lays files over each other.
         fields.section("ui_config").get::<bool>("enabled");
+        fields.section("ui_config").get::<String>("content_path");
         let mut source = Source {
             fields,
             is_wan: false,

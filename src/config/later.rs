@@ -71,8 +71,6 @@ const KEYS: [(&str, &[&str]); 12] = [
     (
         "ui_config",
         &[
-            "content_path",
-            "dashboard_url_templates",
             "dir",
             "metrics_provider",
             "metrics_provider_files",
@@ -145,7 +143,7 @@ const TELEMETRY: [&str; 22] = [
 
 const TLS: [&str; 2] = ["tls_cipher_suites", "tls_min_version"];
 
-const TOP: [&str; 62] = [
+const TOP: [&str; 61] = [
     "acl",
     "acl_agent_master_token",
     "acl_agent_token",
@@ -204,7 +202,6 @@ const TOP: [&str; 62] = [
     "tls_cipher_suites",
     "tls_min_version",
     "translate_wan_addrs",
-    "ui_content_path",
     "ui_dir",
     "unix_sockets",
     "verify_incoming_https",

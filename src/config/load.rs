@@ -148,6 +148,7 @@ fn prepare(mut node: Node, warnings: &mut Vec<Problem>) -> Node {
     warnings.extend(node.repetitions());
     warnings.extend(later::without_effect(&node));
     node.respell("ui_config", "enabled", "ui");
+    node.respell("ui_config", "content_path", "ui_content_path");
     node
 }
 

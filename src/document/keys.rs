@@ -356,11 +356,10 @@ impl Fields<'_> {
 /// The complaint about a key whose feature herald lacks.
 pub(crate) const UNSUPPORTED: &str = "is not supported yet";
 
-/// Values that ask for what herald does anyway: versions of protocols, the path of the page, the one
+/// Values that ask for what herald does anyway: versions of protocols, the one
 /// partition and namespace that there is.
-const AS_IT_IS: [(&str, &str); 10] = [
+const AS_IT_IS: [(&str, &str); 8] = [
     ("backend", "default"),
-    ("content_path", "/ui/"),
     ("namespace", "default"),
     ("partition", "default"),
     ("protocol", "2"),
@@ -368,7 +367,6 @@ const AS_IT_IS: [(&str, &str); 10] = [
     ("raft_protocol", "3"),
     ("tls_min_version", "TLSv1_2"),
     ("tls_min_version", "tls12"),
-    ("ui_content_path", "/ui/"),
 ];
 
 /// Whether the value leaves the feature off, or asks for what herald does anyway.

@@ -1,4 +1,4 @@
-//! The HTTP API on port 8500: registration, queries, and a page for people.
+//! The HTTP API on port 8500: registration, queries, and the console.
 //!
 //! One file per API group; each adds its paths to `routes::Routes`. A handler takes checked
 //! values from `extract`, asks [`crate::api`], and answers through `json`, `reply` and
@@ -76,6 +76,7 @@ mod ui;
 use app::{App, Shared};
 use counts::Counts;
 use routes::{Group, Routes};
+pub use ui::Config as ConsoleConfig;
 
 /// The groups of paths; a new one is a line here. A group that does not call methods of the API names
 /// the resource on which its callers need rights.
@@ -108,8 +109,10 @@ keys! {
         /// Web pages of these hosts may also write.
         allowed_hosts: Vec<String>
             => key_with("http_config.allowed_hosts", |all| all.list(domain)),
-        /// Serves the web page at `/ui/`. `ui_config.enabled` is another spelling.
+        /// Serves the console at `/ui/`. `ui_config.enabled` is another spelling.
         ui: bool => key("ui").shown("EnableUI"),
+        /// The settings of the console.
+        console: ConsoleConfig => part(),
         /// Longest request body, in octets; past it 413.
         body_octets_max: usize = 2 * 1024 * 1024,
         /// Time in which a whole body must arrive; past it 408.
@@ -236,7 +239,7 @@ pub async fn start(
         refusals: refusals::Refusals::new(),
         stopping: tasks.stopping(),
     });
-    let router = ui::routes(Routes::default(), config.ui).finish(GROUPS, app);
+    let router = ui::routes(Routes::default(), config.ui, &config.console).finish(GROUPS, app);
     let client_connections_max = Arc::new(AtomicUsize::new(config.client_connections_max));
     let clients = Clients::new(config.connections_max, Arc::clone(&client_connections_max));
     let client = in_process::serve(router.clone(), tasks);

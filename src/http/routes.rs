@@ -53,7 +53,7 @@ pub(crate) struct Routes {
 
 impl Routes {
     /// A read at exactly `path`: GET and HEAD.
-    pub(crate) fn read<H, T>(self, path: &'static str, handler: H) -> Self
+    pub(crate) fn read<H, T>(self, path: &str, handler: H) -> Self
     where
         H: Handler<T, Shared>,
         T: 'static,
@@ -63,7 +63,7 @@ impl Routes {
 
     /// A read of everything below `prefix`, which ends in a slash; what follows the prefix is the
     /// [`Tail`], possibly empty.
-    pub(crate) fn read_below<H, T>(self, prefix: &'static str, handler: H) -> Self
+    pub(crate) fn read_below<H, T>(self, prefix: &str, handler: H) -> Self
     where
         H: Handler<T, Shared>,
         T: 'static,
@@ -102,7 +102,7 @@ impl Routes {
     /// Several methods for everything below `prefix`, which ends in a slash, with a [`Tail`].
     pub(crate) fn methods_below(
         self,
-        prefix: &'static str,
+        prefix: &str,
         methods: MethodRouter<Shared, Infallible>,
         allow: &'static str,
     ) -> Self {
@@ -236,6 +236,7 @@ fn validate_namespace(query: &Query, headers: &HeaderMap) -> Result<(), ApiError
 async fn reshape(response: Response, pretty: bool, zip: bool) -> Response {
     let is_json = response.headers().get(CONTENT_TYPE) == Some(&json::MEDIA_TYPE);
     let pretty = pretty && is_json;
+    let zip = zip && !response.headers().contains_key(CONTENT_ENCODING);
     let (mut parts, body) = response.into_parts();
     let whole = axum::body::HttpBody::size_hint(&body).exact();
     if !(pretty || zip) || whole.is_none_or(|octets| octets == 0) {
@@ -251,7 +252,11 @@ async fn reshape(response: Response, pretty: bool, zip: bool) -> Response {
         } else {
             octets
         };
-        if zip { gzip(&octets) } else { octets }
+        if zip {
+            gzip(&octets, Compression::fast())
+        } else {
+            octets
+        }
     };
     let quick = whole.is_some_and(|octets| octets <= QUICK_OCTETS_MAX as u64);
     let octets = if quick {
@@ -274,8 +279,9 @@ async fn reshape(response: Response, pretty: bool, zip: bool) -> Response {
     Response::from_parts(parts, Body::from(octets))
 }
 
-fn gzip(octets: &[u8]) -> Bytes {
-    let mut encoder = GzEncoder::new(Vec::with_capacity(octets.len() / 4), Compression::fast());
+/// Compresses octets in memory.
+pub(super) fn gzip(octets: &[u8], level: Compression) -> Bytes {
+    let mut encoder = GzEncoder::new(Vec::with_capacity(octets.len() / 4), level);
     encoder
         .write_all(octets)
         .and_then(|()| encoder.finish())
@@ -285,7 +291,7 @@ fn gzip(octets: &[u8]) -> Bytes {
 
 /// Whether `Accept-Encoding` (RFC 9110 §12.5.3) names gzip with a weight above zero. Other
 /// codings are never needed: uncompressed answers are always acceptable here.
-fn accepts_gzip(headers: &HeaderMap) -> bool {
+pub(super) fn accepts_gzip(headers: &HeaderMap) -> bool {
     headers
         .get_all(ACCEPT_ENCODING)
         .iter()

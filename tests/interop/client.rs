@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use super::agents::{HttpAgent, Role, sees};
 use super::process::address;
+use crate::console::instance;
 use crate::support::eventually;
 use crate::support::http::Reply;
 
@@ -185,5 +186,60 @@ async fn a_herald_client_selects_rows_also_where_a_consul_server_cannot() {
         }
     };
     tokio::join!(watch, register("a", "db", "passing"));
-    assert!(client.get("/ui/").await.text().contains("<td>web</td>"));
+    assert!(
+        client
+            .get("/ui/plain")
+            .await
+            .text()
+            .contains(">web</a></td>")
+    );
+}
+
+#[tokio::test]
+async fn the_data_of_the_console_is_that_of_consul_and_the_overview_is_live() {
+    let Some((server, client)) = pair(146).await else {
+        return;
+    };
+    let register = async |body| {
+        assert_eq!(server.put("/v1/catalog/register", &body).await.status, 200);
+    };
+    let mut tagged = instance("web", "b", "warning", "slow");
+    tagged["Service"]["Tags"] = json!(["z", "a"]);
+    tagged["Service"]["Meta"] = json!({"external-source": "nomad"});
+    tagged["Checks"] = json!([{"CheckID": "disk", "Status": "passing"}]);
+    register(tagged).await;
+    register(instance("web", "a", "passing", "")).await;
+    register(json!({"Node": "bare", "Address": "10.0.0.2"})).await;
+    for path in [
+        "services",
+        "services?filter=Node.Node==a",
+        "node/bare",
+        "node/none",
+        "node/",
+    ] {
+        let (theirs, ours) = both(&server, &client, &format!("internal/ui/{path}")).await;
+        assert_eq!(
+            (ours.status, ours.text()),
+            (theirs.status, theirs.text()),
+            "{path}"
+        );
+    }
+    eventually(async || {
+        let (theirs, ours) = both(&server, &client, "internal/ui/nodes").await;
+        common(theirs.json()) == common(ours.json())
+    })
+    .await;
+
+    let path = "/v1/internal/ui/overview";
+    let mut seen = client.get(path).await;
+    assert_eq!(
+        (&seen.json()["Leader"], &seen.json()["Troubled"][0]["Up"]),
+        (&json!("s"), &json!(2))
+    );
+    let watch = async {
+        while seen.json()["Troubled"][0]["Up"] != 1 {
+            seen = client.get(&format!("{path}?index={}", seen.index())).await;
+        }
+    };
+    tokio::join!(watch, register(instance("web", "a", "critical", "refused")));
 }

@@ -167,8 +167,10 @@ flags! {
     "server" Boolean => "server",
     /// Port of the servers' own protocol. Default 8300.
     "server-port" Number("port") => "ports.server",
-    /// Serve the page for people at /ui/.
+    /// Serve the console at /ui/.
     "ui" Boolean => "ui",
+    /// Path of the console instead of /ui/.
+    "ui-content-path" Text("path") => "ui_content_path",
     /// Metadata of this node; may be repeated.
     "node-meta" Pair("key:value") => "node_meta",
 
@@ -193,8 +195,6 @@ flags! {
     "recursor" Item("address") => "recursors" hidden,
     /// Log to syslog: only false.
     "syslog" Boolean => "enable_syslog" hidden,
-    /// Path of the page for people: only /ui/.
-    "ui-content-path" Text("path") => "ui_content_path" hidden,
     /// Directory of another page for people.
     "ui-dir" Text("path") => "ui_dir" hidden,
 }

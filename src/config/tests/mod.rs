@@ -517,6 +517,22 @@ fn of_two_spellings_for_the_page_the_last_file_counts() {
 }
 
 #[test]
+fn a_path_or_a_link_that_the_console_cannot_use_is_refused() {
+    for (keys, reason) in [
+        (r#""content_path": "/""#, "neither / nor below /v1/"),
+        (r#""content_path": "v1/kv""#, "neither / nor below /v1/"),
+        (r#""content_path": "/{name}/""#, "may have letters"),
+        (
+            r#""dashboard_url_templates": {"service": "ftp://x"}"#,
+            "must begin with http",
+        ),
+    ] {
+        let complaint = complaint(&format!(r#"{{"ui_config": {{{keys}}}}}"#));
+        assert!(complaint.contains(reason), "{complaint}");
+    }
+}
+
+#[test]
 fn the_log_goes_into_files_as_told() {
     let file = |keys: &str| read(&format!("{{{keys}}}")).unwrap().log.file;
     assert_eq!(file(r#""log_file": "", "log_rotate_bytes": 9"#), None);

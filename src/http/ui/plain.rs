@@ -1,4 +1,4 @@
-//! `/ui/`: one page for people, made on the server, without scripts.
+//! `/ui/plain`: one page that is made on the server, for browsers without scripts.
 //!
 //! **Invariant**: every text from outside goes through [`escape_html`], and the content policy
 //! allows neither scripts nor inline styles, so that a name like `<script>` is only a name.
@@ -10,22 +10,21 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY};
-use axum::http::{HeaderValue, Method};
+use axum::http::{HeaderValue, Uri};
 use axum::response::{IntoResponse, Response};
 
 use crate::api::Excerpt;
 use crate::api::methods::status::Leader;
+use crate::client::http::encode;
 use crate::store;
 use crate::store::catalog::{Instance, NodeEntry, ServiceEntry};
 use crate::types::{Consistency, Member, RequestContext, Status};
 
-use super::Shared;
-use super::error::ApiError;
-use super::extract::Token;
-use super::path::escape_html;
-use super::query::Query;
-use super::routes::Routes;
-use super::server::moved;
+use crate::http::Shared;
+use crate::http::error::ApiError;
+use crate::http::extract::Token;
+use crate::http::path::escape_html;
+use crate::http::query::Query;
 
 /// Most services, nodes and members shown.
 const ROWS_MAX: usize = 500;
@@ -35,34 +34,16 @@ const POLICY: HeaderValue = HeaderValue::from_static(
     "default-src 'none'; style-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
 );
 const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
-const CSS: HeaderValue = HeaderValue::from_static("text/css; charset=utf-8");
 
-/// Adds the page where it is on, and what `/` answers.
-pub(crate) fn routes(routes: Routes, on: bool) -> Routes {
-    if !on {
-        return routes.read("/", async || "herald agent");
-    }
-    routes
-        .read("/", to_page)
-        .read("/ui", to_page)
-        .read("/ui/", page)
-        .read("/ui/style.css", async || {
-            ([(CONTENT_TYPE, CSS)], include_str!("ui.css"))
-        })
-}
-
-async fn to_page(method: Method) -> Response {
-    moved(&method, "/ui/")
-}
-
-/// `GET /ui/`: services, nodes, members, the leader. `?name=` shows only names that contain it.
+/// `GET /ui/plain`: services, nodes, members, the leader. `?name=` shows only names that contain it.
 ///
 /// # Errors
 /// 500: a client agent reaches no server.
-async fn page(
+pub(super) async fn page(
     State(app): State<Shared>,
     Token(token): Token,
     query: Query,
+    uri: Uri,
 ) -> Result<Response, ApiError> {
     let context = RequestContext {
         token,
@@ -72,6 +53,7 @@ async fn page(
     let leader = app.api.look_up::<Leader>(context.token.clone()).await?;
     let page = Page {
         state: app.api.excerpt(&context, Excerpt::All).await?,
+        root: "../".repeat(uri.path().matches('/').count() - 1),
         wanted: query.get("name").unwrap_or_default().to_ascii_lowercase(),
         title: format!(
             "{} in {}",
@@ -96,6 +78,8 @@ async fn page(
 /// What the page shows.
 struct Page {
     state: Arc<store::State>,
+    /// The way from this page to the root of the agent, such as `../`.
+    root: String,
     wanted: String,
     title: String,
     leader: Option<String>,
@@ -112,9 +96,9 @@ impl Page {
         format!(
             "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
              <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
-             <title>{title} - herald</title>\n<link rel=\"stylesheet\" href=\"/ui/style.css\">\n\
+             <title>{title} - herald</title>\n<link rel=\"stylesheet\" href=\"console.css\">\n\
              </head>\n<body>\n<header><h1>herald</h1><p>{title}, leader {leader}, index {index}</p>\n\
-             <form action=\"/ui/\"><input type=\"search\" name=\"name\" value=\"{wanted}\" \
+             <form action=\"plain\"><input type=\"search\" name=\"name\" value=\"{wanted}\" \
              placeholder=\"part of a name\" aria-label=\"part of a name\"> \
              <button>show</button></form></header>\n<main>\n{services}{nodes}{members}</main>\n\
              </body>\n</html>\n",
@@ -148,7 +132,7 @@ impl Page {
             let tags = entry.tags().join(", ");
             let [passing, warning, critical] = health;
             vec![
-                escape_html(entry.name.as_str()),
+                link("health/service", entry.name.as_str(), &self.root),
                 entry.len().to_string(),
                 mark("passing", &passing),
                 mark("warning", &warning),
@@ -192,7 +176,7 @@ impl Page {
             let checks = entry.checks().map(|entry| entry.check.status);
             let health = checks.max().unwrap_or(Status::Passing).as_str();
             vec![
-                escape_html(entry.node.name.as_str()),
+                link("internal/ui/node", entry.node.name.as_str(), &self.root),
                 escape_html(&entry.node.address.to_string()),
                 entry.instances().count().to_string(),
                 format!("<span class=\"{health}\">{health}</span>"),
@@ -236,9 +220,15 @@ fn worst(node: Option<&NodeEntry>, instance: &Instance) -> Status {
     statuses.max().unwrap_or(Status::Passing)
 }
 
+/// Links a name to the answer of the API that has its checks.
+fn link(path: &str, name: &str, root: &str) -> String {
+    let (target, name) = (encode(name), escape_html(name));
+    format!("<a href=\"{root}v1/{path}/{target}?pretty&amp;stale\">{name}</a>")
+}
+
 /// A count in the colour of its status, pale when it is zero.
 fn mark(status: &str, count: &str) -> String {
-    let class = if count == "0" { "zero" } else { status };
+    let class = if count == "0" { "dim" } else { status };
     format!("<span class=\"{class}\">{count}</span>")
 }
 

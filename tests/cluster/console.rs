@@ -1,0 +1,87 @@
+//! The history and the overview on several agents, while leaders die.
+
+use serde_json::Value;
+
+use crate::cli::herald;
+use crate::console::{column, instance};
+use crate::support::cluster::{Server, TestCluster, within};
+
+async fn history(agent: &Server, query: &str) -> Value {
+    let path = format!("/v1/internal/ui/history?stale&{query}");
+    agent.get(&path).await.unwrap_or_default()
+}
+
+async fn status(agent: &Server) -> (i32, String) {
+    let finished = herald(&["status", &format!("-http-addr={}:8500", agent.client)]).await;
+    (finished.code, finished.out)
+}
+
+#[tokio::test]
+async fn every_agent_tells_the_same_history_also_after_its_leader_has_died() {
+    let mut cluster = TestCluster::start(207, 3).await;
+    let client = cluster.client("c", 9);
+    let first = cluster.elects().await;
+    let follower = &cluster.servers[(first + 1) % 3];
+    for (status, output) in [("passing", ""), ("critical", "refused")] {
+        let registration = instance("web", "a", status, output);
+        follower
+            .put("/v1/catalog/register", &registration)
+            .await
+            .unwrap();
+    }
+    within(async || history(follower, "service=web").await[1].is_object()).await;
+    let before = history(follower, "service=web").await;
+    assert_eq!(column(&before, "To"), ["critical", "10.0.0.1:80"]);
+
+    cluster.servers[first].kill();
+    let second = cluster.elects().await;
+    let names = [first, second].map(|place| cluster.servers[place].name.clone());
+    within(async || history(&client, "kind=leadership").await[0]["To"] == names[1]).await;
+    let failure = format!("kind=membership&node={}", names[0]);
+    within(async || history(&client, &failure).await[0]["To"] == "failed").await;
+    cluster.servers[first].start();
+    cluster.same_catalogs().await;
+    for agent in cluster.servers.iter().chain([&client]) {
+        within(async || history(agent, "service=web").await == before).await;
+        let leaders = column(&history(agent, "kind=leadership").await, "To");
+        assert!(
+            names
+                .iter()
+                .all(|name| leaders.contains(&name.as_str().into()))
+        );
+        // A client agent has to ask a server for the time.
+        within(async || {
+            let explained = agent.get("/v1/dns/explain?name=web.service.consul").await;
+            let check = &explained.unwrap()["Instances"]["List"][0]["Check"];
+            check["Output"] == "refused" && check["Since"] == before[0]["Time"]
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn status_tells_the_quorum_and_needs_no_leader() {
+    let mut cluster = TestCluster::start(208, 3).await;
+    let client = cluster.client("c", 9);
+    within(async || {
+        status(&client)
+            .await
+            .1
+            .contains("3 of 3 alive, quorum is 2")
+    })
+    .await;
+    for place in [1, 2] {
+        cluster.servers[place].kill();
+    }
+    for agent in [&cluster.servers[0], &client] {
+        within(async || {
+            let (code, text) = status(agent).await;
+            let quorum = "1 of 3 alive, quorum is 2, no leader; not alive: s2, s3";
+            code == 3
+                && text.starts_with("No leader: writes wait, DNS goes on\n")
+                && text.contains(quorum)
+                && text.contains("Works:      DNS and stale reads")
+        })
+        .await;
+    }
+}
