@@ -1,5 +1,6 @@
 //! `herald history`: what has changed, and when.
 
+use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -37,8 +38,8 @@ pub(super) struct Options {
     #[arg(long, value_name = "duration", value_parser = age)]
     until: Option<Duration>,
     /// Most changes, from 1 to 10000.
-    #[arg(long, value_name = "count", default_value = "100", value_parser = clap::value_parser!(u16).range(1..))]
-    limit: u16,
+    #[arg(long, value_name = "count", default_value = "100")]
+    limit: NonZeroUsize,
     /// `text` or `json`. JSON has the newest change first.
     #[arg(long, value_name = "format", default_value = "text")]
     format: Format,
@@ -77,7 +78,11 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
         ]
     }));
     print(&table(&rows));
-    if changes.len() == usize::from(options.limit) {
+    if changes.is_empty() {
+        eprintln!(
+            "No such change is known. During an upgrade, the history begins with the last server."
+        );
+    } else if changes.len() == options.limit.get() {
         eprintln!("These are the newest {}; -limit shows more.", options.limit);
     }
     Ok(())

@@ -229,7 +229,13 @@ export const answerRows = ({ Answers }) =>
         h("span", `${several(Records, "record")}, ${Octets} octets`),
         h(
           "span.why",
-          [Truncated && "truncated", Limit && `leaves out ${Limit}`, ...ExtendedErrors].filter(Boolean).join("; "),
+          [
+            Truncated && "truncated",
+            Limit && `leaves out ${Limit}`,
+            ...ExtendedErrors.map((it) => `extended error ${it}`),
+          ]
+            .filter(Boolean)
+            .join("; "),
         ),
       ),
     ),

@@ -119,7 +119,11 @@ export function historyPage(visit) {
       all.length === limit &&
       limit < LIMIT_MAX &&
       button("Show older changes", () => visit.set({ limit: Math.min(10 * limit, LIMIT_MAX) }));
-    return [longRows("changes", all, changeRow) || h("p", "The servers know of no such change."), h("p", more)];
+    return [
+      longRows("changes", all, changeRow) ||
+        h("p", "No such change is known. During an upgrade, the history begins with the last server."),
+      h("p", more),
+    ];
   };
   const eventRow = ({ ID, Name, Payload }) =>
     h("li", { key: ID }, h("span.text", Name, " ", h("code.dim", textOf(Payload) ?? "binary")));
@@ -245,7 +249,6 @@ export function searchPage(visit, menu) {
     return {
       title: "Search",
       body: body && body.some(Boolean) ? body : h("p", hint),
-      command: herald("catalog services", "-tags"),
     };
   };
 }
