@@ -29,9 +29,9 @@ const LOG_CHARACTERS_MAX = 30000;
 /** The servers and their quorum, the members, and this agent with its log. Nothing here needs a leader. */
 export function clusterPage(visit) {
   // A server may fail or lose its vote, and no index moves.
-  const overview = visit.follow("internal/ui/overview", () => SAMPLE_SECONDS);
+  const overview = visit.follow("internal/ui/overview", () => (overview.hasLeader ? 2 : 1) * SAMPLE_SECONDS);
   const members = visit.every(2 * SAMPLE_SECONDS, "agent/members");
-  const agent = visit.every(SAMPLE_SECONDS, "agent/self");
+  const agent = visit.every(2 * SAMPLE_SECONDS, "agent/self");
   const datacenters = visit.every(60, "coordinate/datacenters");
   const metrics = readMetrics(visit);
   const log = logOf(visit);
