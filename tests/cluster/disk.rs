@@ -243,12 +243,21 @@ async fn a_server_on_its_own_refuses_writes_while_its_disk_is_full() {
     assert_eq!(server.addresses("before").await, [place.to_string()]);
     disk.make_room();
     within(async || server.register("after", place).await.is_ok()).await;
-    let (_, digest) = server.digest().await.unwrap();
-    // What is acknowledged lasts.
+    // What is acknowledged lasts, with its indexes. The digest would not do: each election changes it.
+    let entries = async |server: &Server| {
+        let before = server.get("/v1/catalog/node/node-before").await.ok()?;
+        Some([
+            before,
+            server.get("/v1/catalog/node/node-after").await.ok()?,
+        ])
+    };
+    let acknowledged = entries(server).await.unwrap();
+    assert!(acknowledged.iter().all(|entry| entry["Node"].is_object()));
     let server = &mut cluster.servers[0];
     server.kill();
     server.start();
-    within(async || server.digest().await.is_some_and(|(_, now)| now == digest)).await;
+    within(async || entries(server).await.is_some()).await;
+    assert_eq!(entries(server).await, Some(acknowledged));
     drop(disk);
 }
 
