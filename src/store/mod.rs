@@ -10,6 +10,7 @@ pub mod catalog;
 mod change;
 mod command;
 pub mod coordinate;
+pub mod failover;
 pub mod figures;
 pub mod history;
 pub mod kv;
@@ -49,7 +50,7 @@ pub use self::writer::{Corrupt, Recovery, Writer};
 /// Newest kind of operation that this release can apply. Servers tell it to each other by gossip.
 ///
 /// Kinds count up, and no number is used twice. New tables and new operations take numbers from 16 on.
-pub const KIND_NEWEST: u16 = history::KIND_LEAD;
+pub const KIND_NEWEST: u16 = failover::KIND;
 
 /// All tables at one index. A clone shares the rows.
 #[derive(Clone, Debug, Default)]
@@ -67,6 +68,8 @@ pub struct State {
     pub queries: query::Queries,
     /// The newest changes of the catalog and of the leadership.
     pub history: history::History,
+    /// The datacenters that the names of services fail over to.
+    pub failovers: failover::Failovers,
 }
 
 /// One change of one table.
@@ -94,6 +97,8 @@ pub enum Operation {
     Time(Timestamp),
     /// Notes that this server leads in this term.
     Lead(NodeName, u64),
+    /// Sets the datacenters that a service's name fails over to.
+    Failover(Box<failover::Operation>),
 }
 
 /// The result of an operation that has one. Servers send it to each other: only append variants.
@@ -152,12 +157,14 @@ impl Operation {
             Self::Query(operation) => operation.kind(),
             Self::Time(_) => history::KIND_TIME,
             Self::Lead(..) => history::KIND_LEAD,
+            Self::Failover(_) => failover::KIND,
         }
     }
 
     /// Whether a command of this kind can leave entries in the history.
     fn is_recorded(kind: u16) -> bool {
-        catalog::Operation::KINDS.contains(&kind) || matches!(kind, txn::KIND | history::KIND_LEAD)
+        catalog::Operation::KINDS.contains(&kind)
+            || matches!(kind, txn::KIND | history::KIND_LEAD | failover::KIND)
     }
 
     fn put_fields(&self, fields: &mut Record<'_>) {
@@ -170,6 +177,7 @@ impl Operation {
             Self::Transaction(steps) => fields.required(steps),
             Self::Query(operation) => operation.put_fields(fields),
             Self::Time(time) => fields.required(time),
+            Self::Failover(operation) => fields.required(operation),
             Self::Lead(leader, term) => {
                 fields.required(leader);
                 fields.required(term);
@@ -189,17 +197,21 @@ impl Operation {
             }
             history::KIND_TIME => fields.required().map(Self::Time),
             history::KIND_LEAD => Ok(Self::Lead(fields.required()?, fields.required()?)),
+            failover::KIND => fields.required().map(Self::Failover),
             _ => catalog::Operation::take_fields(kind, fields).map(Self::Catalog),
         }
     }
 
     /// Leaves out optional parts that are newer than the kind `newest`; returns whether any part is left.
     fn reduce_to(&mut self, newest: u16) -> bool {
-        let Self::Catalog(operation) = self else {
-            return true;
-        };
-        operation.reduce_to(newest);
-        !operation.is_beyond(newest)
+        match self {
+            Self::Catalog(operation) => {
+                operation.reduce_to(newest);
+                !operation.is_beyond(newest)
+            }
+            Self::Failover(_) => newest >= failover::KIND,
+            _ => true,
+        }
     }
 
     /// Counts the changes that happen one after the other, and may each be refused.
@@ -246,8 +258,9 @@ impl State {
             sessions,
             queries,
             history,
+            failovers,
         } = self;
-        let single = [coordinates as &dyn AnyTable, history].into_iter();
+        let single = [coordinates as &dyn AnyTable, history, failovers].into_iter();
         single
             .chain(keys.tables())
             .chain(sessions.tables())
@@ -263,8 +276,9 @@ impl State {
             sessions,
             queries,
             history,
+            failovers,
         } = self;
-        let single = [coordinates as &mut dyn AnyTable, history].into_iter();
+        let single = [coordinates as &mut dyn AnyTable, history, failovers].into_iter();
         single
             .chain(keys.tables_mut())
             .chain(sessions.tables_mut())
@@ -319,6 +333,7 @@ impl State {
                 let results = txn::apply(self, steps, published, changes).map_err(Stop::widen)?;
                 return Ok(Some(Reply::Transaction(results)));
             }
+            Operation::Failover(operation) => self.failovers.apply(*operation, &self.catalog, at),
             Operation::Time(time) => changes.catalog.time = time,
             Operation::Lead(leader, term) => {
                 self.history.lead((leader, term), changes.catalog.time, at);

@@ -28,6 +28,11 @@ impl Reader {
         self.shared.state.load_full()
     }
 
+    /// Looks at the newest state for a moment. Unlike [`Reader::state`], that writes to no shared count.
+    pub fn peek<T>(&self, look: impl FnOnce(&State) -> T) -> T {
+        look(&self.shared.state.load())
+    }
+
     /// Gives the position in the log up to which everything is applied and published.
     pub fn applied(&self) -> Index {
         self.shared.state.load().applied

@@ -1,5 +1,7 @@
 //! Metadata: sorted pairs of text on nodes and services.
 
+use super::{Failover, FailoverError};
+
 /// Most pairs on one node or service.
 const PAIRS_MAX: usize = 64;
 /// Longest key, in octets.
@@ -18,6 +20,9 @@ pub enum MetaError {
     /// More than 64 pairs.
     #[error("Node metadata cannot contain more than 64 key/value pairs")]
     Pairs,
+    /// The datacenters to fail over to cannot be read.
+    #[error(transparent)]
+    Failover(#[from] FailoverError),
     /// One pair is not acceptable.
     #[error("Couldn't load metadata pair ('{key}', '{value}'): {reason}")]
     Pair {
@@ -62,7 +67,8 @@ impl Meta {
     /// # Errors
     /// The first pair that breaks a rule.
     pub fn validate_of_service(&self) -> Result<(), MetaError> {
-        self.validate(|character| !character.is_control())
+        self.validate(|character| !character.is_control())?;
+        Ok(Failover::of(self).map(drop)?)
     }
 
     fn validate(&self, allowed: fn(char) -> bool) -> Result<(), MetaError> {

@@ -24,6 +24,7 @@ mod rest;
 mod service;
 mod short;
 mod timestamp;
+mod wan;
 
 pub use address::{Address, AddressError};
 pub use check::{
@@ -46,3 +47,4 @@ pub use service::{
 };
 pub use short::ShortText;
 pub use timestamp::Timestamp;
+pub use wan::{Failover, FailoverError, wan_tag};

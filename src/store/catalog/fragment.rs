@@ -54,6 +54,7 @@ pub struct Owner {
 pub struct Fragment {
     nodes: BTreeMap<NodeName, NodeRow>,
     weight: usize,
+    translates: bool,
 }
 
 #[derive(Debug, Default)]
@@ -65,12 +66,23 @@ struct NodeRow {
 }
 
 impl Fragment {
+    /// Makes one whose nodes and instances get their WAN addresses, if it `translates`.
+    pub fn translating(translates: bool) -> Self {
+        Self {
+            translates,
+            ..Self::default()
+        }
+    }
+
     /// Takes a node. Of several rows about one the newest counts.
     ///
     /// # Errors
     /// [`FragmentError`], as all of these.
-    pub fn put_node(&mut self, node: Node, stamps: Stamps) -> Result<(), FragmentError> {
+    pub fn put_node(&mut self, mut node: Node, stamps: Stamps) -> Result<(), FragmentError> {
         self.weigh(ENTRY_WEIGHT + node.meta.iter().count() + node.tagged_addresses.len())?;
+        if self.translates {
+            node.translate();
+        }
         let row = self.nodes.entry(node.name.clone()).or_default();
         let known = row.node.as_ref().map(|(_, known)| known.modify);
         if known.is_none_or(|known| known <= stamps.modify) {
@@ -91,10 +103,13 @@ impl Fragment {
     pub fn put_instance(
         &mut self,
         node: &NodeName,
-        service: Service,
+        mut service: Service,
         stamps: Stamps,
     ) -> Result<(), FragmentError> {
         self.weigh(ENTRY_WEIGHT + service.tags.len() + service.meta.iter().count())?;
+        if self.translates {
+            service.translate();
+        }
         let instances = &mut self.nodes.entry(node.clone()).or_default().instances;
         instances.insert(service.id.clone(), (service, stamps));
         Ok(())
