@@ -59,14 +59,8 @@ pub type LeaveFuture = Pin<Box<dyn Future<Output = Result<(), LeaveError>> + Sen
 pub struct ClusterServer {
     /// Its id.
     pub id: NodeId,
-    /// Name of its node.
-    pub node: String,
     /// Where it takes connections of agents and servers.
     pub address: SocketAddr,
-    /// Whether it leads.
-    pub leader: bool,
-    /// Whether it votes; else it only learns.
-    pub voter: bool,
 }
 
 /// A server was not removed from the cluster; asking again may help.

@@ -70,6 +70,15 @@ impl Tasks {
         Ok(())
     }
 
+    /// Gives a part of these tasks. Cancelling its [`Tasks::stopping`] ends that part alone.
+    #[must_use]
+    pub fn part(&self) -> Self {
+        Self {
+            stop: self.stop.child_token(),
+            ..self.clone()
+        }
+    }
+
     /// Fires once [`Tasks::stop`] was called; `is_cancelled` asks without waiting.
     pub fn stopping(&self) -> CancellationToken {
         self.stop.clone()

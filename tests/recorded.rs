@@ -2,7 +2,8 @@
 //!
 //! In those files a line that begins with `> ` is a request, and the next line is its answer. Indexes
 //! and loopback addresses are masked. `HERALD_RECORD=BINARY` runs another build and records its
-//! answers; the present ones are those of def13aa, but for keys, the console and the newest kind of command.
+//! answers; the present ones are those of def13aa, but for keys, the console, the newest kind of command and
+//! a client agent's list of servers.
 
 use std::fmt::Write as _;
 use std::fs;

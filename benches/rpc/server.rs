@@ -86,8 +86,7 @@ impl Server {
             idle_streams_max: 256,
             streams_max: 256,
             answer_octets_max: 16 << 20,
-            tls: None,
-            source: None,
+            ..PoolConfig::default()
         };
         Session {
             pool: Pool::new(config, &Metrics::new(), tasks),

@@ -125,10 +125,7 @@ impl Control for AgentControl {
         let status = self.raft.as_ref()?.status();
         let servers = status.servers.iter().map(|server| ClusterServer {
             id: NodeId::from_u128(server.id.0),
-            node: server.peer.name.clone(),
             address: server.peer.address,
-            leader: status.leader == Some(server.id),
-            voter: server.voter,
         });
         Some(servers.collect())
     }

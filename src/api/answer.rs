@@ -30,6 +30,8 @@ pub(crate) struct Answer<M> {
     pub(super) source: RowSource,
     pub(super) datacenter: Datacenter,
     pub(super) grants: Arc<dyn Grants>,
+    /// Whether the rows get their WAN addresses. Only the agent that a client has asked sets it.
+    pub(crate) translates: bool,
 }
 
 /// The origin of an answer's rows.
@@ -85,7 +87,12 @@ impl<M: Read> Answer<M> {
     }
 
     fn redact<'a>(&'a self, rows: impl Iterator<Item = M::Row<'a>> + 'a) -> RowIter<'a, M> {
-        let shown = rows.filter_map(|mut row| row.redact(&*self.grants).then_some(row));
+        let shown = rows.filter_map(|mut row| {
+            if self.translates {
+                row.translate();
+            }
+            row.redact(&*self.grants).then_some(row)
+        });
         RowIter(Box::new(shown))
     }
 }

@@ -9,6 +9,7 @@ use super::answer::{Answer, RowSource};
 use super::authorize::{AllowAll, Authorizer, Denial, Grants, Right};
 use super::capacity::Capacity;
 use super::config::{Config, Limits};
+use super::datacenters::Wan;
 use super::error::MethodError;
 use super::forward::{Remote, Servers};
 use super::method::{Lookup, Read, Write};
@@ -18,6 +19,7 @@ use super::wire::{QueryMeta, decode, encode};
 use crate::gossip::membership::Membership;
 use crate::metrics::Metrics;
 use crate::raft::Raft;
+use crate::rpc::PoolConfig;
 use crate::store;
 use crate::store::catalog::WatchKey;
 use crate::store::{Reader, Scope, State, Writer};
@@ -33,12 +35,22 @@ pub struct Api {
     capacity: Arc<Capacity>,
 }
 
-/// The place where an agent's calls are carried out.
+/// What an agent has to carry out calls.
 #[derive(Clone, Debug)]
 #[expect(clippy::large_enum_variant, reason = "an agent has only a few")]
-pub(super) enum Role {
+enum Role {
     Server(Server),
-    Client(Remote),
+    /// The same servers twice: for this datacenter, and for the others.
+    Client {
+        local: Arc<Remote>,
+        relays: Arc<Remote>,
+    },
+}
+
+/// The place where one call is carried out.
+pub(super) enum Route<'a> {
+    Here(&'a Server),
+    Forward(Arc<Remote>),
 }
 
 impl Api {
@@ -50,6 +62,7 @@ impl Api {
             raft,
             membership: None,
             others: None,
+            across: None,
             capacity: Arc::default(),
             newest_kind: Arc::new(store::KIND_NEWEST.into()),
             unreplicated: Arc::default(),
@@ -65,8 +78,12 @@ impl Api {
     /// Makes the API of a client agent, which forwards calls to `servers`.
     pub fn through(config: Config, servers: Servers) -> Self {
         let config = Arc::new(config);
+        let remote = |servers| Arc::new(Remote::new(servers, Arc::clone(&config)));
         Self {
-            role: Role::Client(Remote::new(servers, Arc::clone(&config))),
+            role: Role::Client {
+                relays: remote(servers.as_relays()),
+                local: remote(servers),
+            },
             authorizer: Arc::new(AllowAll),
             capacity: Arc::default(),
             config,
@@ -91,6 +108,17 @@ impl Api {
         self
     }
 
+    /// Lets a server that is in the WAN pool call the servers of other datacenters.
+    #[must_use]
+    pub fn across(mut self, calls: &PoolConfig, metrics: &Metrics, tasks: &Tasks) -> Self {
+        if let Role::Server(server) = &mut self.role {
+            let configs = (Arc::clone(&self.config), calls.clone());
+            let pool = server.wan().cloned();
+            server.across = pool.map(|pool| Wan::start(pool, configs, metrics, tasks));
+        }
+        self
+    }
+
     /// Has `authorizer` decide about every call. Default: [`AllowAll`].
     #[must_use]
     pub fn guarded_by(self, authorizer: Arc<dyn Authorizer>) -> Self {
@@ -103,13 +131,16 @@ impl Api {
         context: &'a RequestContext,
         request: &M::Request<'_>,
     ) -> impl Future<Output = Result<Answer<M>, MethodError>> + use<'a, M> {
-        let method = M::new(request);
-        let forwarded = self.remote().map(|_| encode(request)).unwrap_or_default();
+        let (method, route) = (M::new(request), self.route(context));
+        let forwarded = match route {
+            Ok(Route::Forward(_)) => encode(request),
+            _ => Vec::new(),
+        };
         async move {
-            let (mut method, role) = (method?, self.route(context)?);
+            let (mut method, route) = (method?, route?);
             self.authorize(context, &method.rights())?;
-            let (mut source, meta) = match role {
-                Role::Server(server) => {
+            let (mut source, meta) = match route {
+                Route::Here(server) => {
                     let scopes: Vec<_> = method
                         .scopes(&server.reader.state())
                         .into_iter()
@@ -119,8 +150,8 @@ impl Api {
                     (RowSource::State(state), meta)
                 }
                 // Boxed, or each long poll on a server would carry the room for this.
-                Role::Client(remote) => {
-                    Box::pin(forward_read(remote, context, &method, &forwarded)).await?
+                Route::Forward(remote) => {
+                    Box::pin(forward_read(&remote, context, &method, &forwarded)).await?
                 }
             };
             if context.peer.is_some() {
@@ -139,40 +170,45 @@ impl Api {
                 source,
                 datacenter,
                 grants,
+                translates: false,
             })
         }
     }
 
-    /// Carries out a write. For a client agent, its server asks for the rights: they depend on the state.
+    /// Carries out a write. For a forwarded one, its server asks for the rights: they depend on the state.
     pub(crate) async fn write<M: Write>(
         &self,
         context: &RequestContext,
         method: M,
     ) -> Result<M::Reply, MethodError> {
         match self.route(context)? {
-            Role::Server(server) => {
+            Route::Here(server) => {
                 self.authorize(context, &method.rights(&server.reader.state()))?;
                 method.run(server, context).await
             }
-            Role::Client(remote) => Ok(decode(
-                &remote.write(context, M::METHOD, &method.request()).await?,
-            )?),
+            Route::Forward(remote) => {
+                let request = method.request();
+                let reply = Box::pin(remote.write(context, M::METHOD, &request)).await?;
+                Ok(decode(&reply)?)
+            }
         }
     }
 
-    /// Asks a server of the local datacenter what it knows by itself.
+    /// Asks a server what it knows by itself. Only token and datacenter of the context count.
     pub(crate) async fn look_up<M: Lookup>(
         &self,
-        token: Option<Arc<str>>,
+        context: &RequestContext,
     ) -> Result<M::Reply, MethodError> {
         let context = RequestContext {
-            token,
+            token: context.token.clone(),
+            datacenter: context.datacenter.clone().filter(|_| M::HAS_DATACENTER),
+            consistency: Consistency::Stale,
             ..RequestContext::default()
         };
-        self.authorize(&context, &[])?;
-        match &self.role {
-            Role::Server(server) => Ok(M::answer(server)),
-            Role::Client(remote) => Ok(decode(
+        self.authorize(&context, M::rights().as_slice())?;
+        match self.route(&context)? {
+            Route::Here(server) => Ok(M::answer(server)),
+            Route::Forward(remote) => Ok(decode(
                 &remote.read(&context, M::METHOD, &encode(&())).await?,
             )?),
         }
@@ -195,29 +231,49 @@ impl Api {
         Ok(grants)
     }
 
-    /// Refuses a request for another datacenter.
+    /// Refuses a request for another datacenter, where only this agent can answer.
     ///
     /// # Errors
-    /// [`MethodError::NoPathToDatacenter`].
+    /// [`MethodError::NoPathToDatacenter`], or [`MethodError::Invalid`] if a server has a path.
     pub fn require_local(&self, context: &RequestContext) -> Result<(), MethodError> {
-        let is_local = self.config.datacenter_of(context) == self.datacenter();
-        is_local
-            .then_some(())
-            .ok_or(MethodError::NoPathToDatacenter)
+        if !self.is_foreign(context) {
+            return Ok(());
+        }
+        self.route(context)?;
+        let datacenter = self.config.datacenter_of(context);
+        Err(MethodError::Invalid(format!(
+            "this request does not go to another datacenter: ask an agent of {datacenter}"
+        )))
+    }
+
+    /// Whether a request is for another datacenter.
+    pub fn is_foreign(&self, context: &RequestContext) -> bool {
+        self.config.is_foreign(context)
+    }
+
+    /// Whether this agent's clients get WAN addresses for other datacenters (`translate_wan_addrs`).
+    pub fn translates(&self) -> bool {
+        self.config.translate_wan_addrs
     }
 
     /// Decides where a call is carried out. A client agent leaves other datacenters to its servers.
-    pub(super) fn route(&self, context: &RequestContext) -> Result<&Role, MethodError> {
-        if let Role::Server(_) = self.role {
-            self.require_local(context)?;
-        }
-        Ok(&self.role)
+    pub(super) fn route(&self, context: &RequestContext) -> Result<Route<'_>, MethodError> {
+        Ok(Route::Forward(
+            match (&self.role, self.is_foreign(context)) {
+                (Role::Server(server), false) => return Ok(Route::Here(server)),
+                (Role::Server(server), true) => {
+                    server.remote(self.config.datacenter_of(context))?
+                }
+                (Role::Client { local, .. }, false) => Arc::clone(local),
+                (Role::Client { relays, .. }, true) => Arc::clone(relays),
+            },
+        ))
     }
 
     pub(super) fn server(&self) -> Result<&Server, MethodError> {
         match &self.role {
             Role::Server(server) => Ok(server),
-            Role::Client(_) => Err(MethodError::NoServers),
+            Role::Client { .. } => Err(MethodError::NoServers),
         }
     }
 
@@ -225,19 +281,19 @@ impl Api {
     pub(super) fn other_servers(&self) -> Option<&Remote> {
         match &self.role {
             Role::Server(server) => server.others.as_ref(),
-            Role::Client(remote) => Some(remote),
+            Role::Client { local, .. } => Some(local),
         }
     }
 
-    /// Whether this is a client agent whose servers may be Consul's.
-    pub(super) fn asks_consul(&self) -> bool {
-        self.remote().is_some_and(Remote::asks_consul)
+    /// Whether a request goes to servers that may be Consul's.
+    pub(super) fn asks_consul(&self, context: &RequestContext) -> bool {
+        matches!(self.route(context), Ok(Route::Forward(remote)) if remote.asks_consul())
     }
 
     fn remote(&self) -> Option<&Remote> {
         match &self.role {
             Role::Server(_) => None,
-            Role::Client(remote) => Some(remote),
+            Role::Client { local, .. } => Some(local),
         }
     }
 }
@@ -265,6 +321,39 @@ impl Api {
             views::Config::default(),
             start,
             metrics,
+            tasks,
+        ))
+    }
+
+    /// Starts the views of another datacenter, as [`Api::start_views`] does.
+    ///
+    /// # Errors
+    /// A server has no path to it.
+    pub fn start_foreign_views(
+        &self,
+        datacenter: &Datacenter,
+        (writer, reader): (Writer, Reader),
+        heard: impl Fn(Duration) + Send + Sync + 'static,
+        tasks: &Tasks,
+    ) -> Result<Views, MethodError> {
+        let source = match &self.role {
+            Role::Server(server) => server.remote(datacenter)?,
+            Role::Client { relays, .. } => {
+                Arc::new(Remote::clone(relays).viewing(datacenter.clone()))
+            }
+        };
+        let heard = Arc::new(heard);
+        let start = views::Start {
+            writer,
+            reader,
+            source,
+            heard,
+        };
+        // The agent's metrics of views are about its own datacenter.
+        Ok(Views::start(
+            views::Config::foreign(),
+            start,
+            &Metrics::new(),
             tasks,
         ))
     }

@@ -22,6 +22,9 @@ keys! {
         /// Longest time that a long poll waits.
         wait_max: Duration = Duration::from_secs(600)
             => key("max_query_time").shown_as("MaxQueryTime", time),
+        /// Answers with the `wan` addresses of nodes and services that are in another datacenter, in
+        /// DNS and over HTTP.
+        translate_wan_addrs: bool => key("translate_wan_addrs").shown("TranslateWANAddrs"),
         /// The bounds of keys, transactions and sessions.
         limits: Limits => part(),
     }
@@ -64,6 +67,16 @@ impl Config {
     pub(super) fn jittered_wait(&self, context: &RequestContext) -> Duration {
         let wait = self.wait(context);
         wait + (wait / 16).mul_f64(rand::rng().random())
+    }
+
+    /// Whether a request is for another datacenter.
+    pub(super) fn is_foreign(&self, context: &RequestContext) -> bool {
+        *self.datacenter_of(context) != self.datacenter
+    }
+
+    /// Whether the answer to a request is to have WAN addresses.
+    pub(super) fn translates(&self, context: &RequestContext) -> bool {
+        self.translate_wan_addrs && self.is_foreign(context)
     }
 
     /// Gives the datacenter that a request is for.

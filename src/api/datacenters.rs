@@ -1,31 +1,212 @@
-//! Which datacenters there are: those of the servers that the pool of all datacenters knows.
+//! Knows the other datacenters, and their servers, from the WAN pool.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use super::server::Server;
-use crate::types::{Datacenter, Member, MemberStatus};
+use itertools::Itertools as _;
+use tokio::time::Instant;
 
-impl Server {
-    /// Lists the known datacenters: the local one, then by the median round-trip time to their servers,
-    /// then by name. Servers that failed still count; those that left do not.
-    pub(super) fn datacenters(&self) -> Vec<Datacenter> {
-        let local = self.config.datacenter.clone();
-        let Some(pool) = self.wan() else {
-            return vec![local];
+use super::forward::{Remote, Servers};
+use super::{Config, MethodError, RemoteError};
+use crate::clock;
+use crate::gossip::pool::Pool;
+use crate::gossip::tags;
+use crate::metrics::Metrics;
+use crate::rpc::PoolConfig;
+use crate::task::Tasks;
+use crate::types::{Consistency, Datacenter, Member, MemberStatus};
+
+/// Longest time after a start for which a datacenter is known only because it was known before.
+const REMEMBERED: Duration = Duration::from_secs(300);
+/// Datacenters count as equally far if their distances differ by this, and a fifth, at most.
+const SAME_DISTANCE: Duration = Duration::from_millis(5);
+
+/// A server's way to the other datacenters.
+#[derive(Debug)]
+pub(super) struct Wan {
+    pool: Pool,
+    config: Arc<Config>,
+    calls: PoolConfig,
+    metrics: Metrics,
+    tasks: Tasks,
+    started: Instant,
+    routes: Mutex<Routes>,
+}
+
+/// The servers of each other datacenter, as one list of members has them.
+#[derive(Debug, Default)]
+struct Routes {
+    members: Arc<[Member]>,
+    peers: BTreeMap<Datacenter, Peer>,
+    /// See [`Wan::remembered`].
+    remembered: BTreeSet<Datacenter>,
+}
+
+/// Another datacenter. One that is gone has no addresses, and stays while something uses it.
+#[derive(Debug)]
+struct Peer {
+    remote: Arc<Remote>,
+    addresses: Addresses,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Addresses {
+    alive: Vec<SocketAddr>,
+    failed: Vec<SocketAddr>,
+    has_consul: bool,
+}
+
+impl Wan {
+    /// Follows the members of `pool`.
+    pub(super) fn start(
+        pool: Pool,
+        (config, calls): (Arc<Config>, PoolConfig),
+        metrics: &Metrics,
+        tasks: &Tasks,
+    ) -> Arc<Self> {
+        let mut changed = pool.members_changed();
+        let names = pool.remembered().iter();
+        let routes = Routes {
+            remembered: names
+                .filter_map(|name| name.rsplit_once('.')?.1.parse().ok())
+                .collect(),
+            ..Routes::default()
         };
-        in_order(local, &pool.members(), |name| pool.round_trip(name))
+        let wan = Arc::new(Self {
+            pool,
+            config,
+            calls,
+            metrics: metrics.clone(),
+            tasks: tasks.clone(),
+            started: clock::now(),
+            routes: Mutex::new(routes),
+        });
+        let followed = Arc::clone(&wan);
+        tasks.spawn(async move {
+            // Calls that wait at a failed server go on elsewhere now.
+            while changed.changed().await.is_ok() {
+                drop(followed.routes());
+            }
+        });
+        wan
+    }
+
+    /// Gives the servers of another datacenter.
+    pub(super) fn remote(&self, datacenter: &Datacenter) -> Result<Arc<Remote>, MethodError> {
+        let remote = self
+            .routes()
+            .peers
+            .get(datacenter)
+            .map(|it| Arc::clone(&it.remote));
+        match remote {
+            Some(remote) if remote.known() > 0 => Ok(remote),
+            _ if self.remembered().contains(datacenter) => {
+                let text = "Remote DC has no server currently reachable";
+                Err(RemoteError::Unavailable(text.to_owned()).into())
+            }
+            _ => Err(MethodError::NoPathToDatacenter),
+        }
+    }
+
+    /// Whether gossip calls all servers of a datacenter failed, or none of them has just answered.
+    pub(super) fn is_unreachable(&self, datacenter: &Datacenter, consistency: Consistency) -> bool {
+        self.routes().peers.get(datacenter).is_none_or(|peer| {
+            peer.addresses.alive.is_empty() || peer.remote.servers.has_just_failed(consistency)
+        })
+    }
+
+    /// Whether calls to other datacenters use TLS, and verify the servers.
+    pub(super) fn is_verified(&self) -> bool {
+        self.calls.tls.is_some()
+    }
+
+    /// Lists the datacenters from before the start of which the pool has not heard since. Their names
+    /// must not get NXDOMAIN while it rejoins.
+    pub(super) fn remembered(&self) -> Vec<Datacenter> {
+        if clock::now() > self.started + REMEMBERED {
+            return Vec::new();
+        }
+        self.routes().remembered.iter().cloned().collect()
+    }
+
+    /// Gives the routes, brought in line with the pool: a datacenter that is listed can be asked.
+    fn routes(&self) -> MutexGuard<'_, Routes> {
+        let mut routes = self.routes.lock().unwrap_or_else(PoisonError::into_inner);
+        let members = self.pool.members();
+        if Arc::ptr_eq(&routes.members, &members) {
+            return routes;
+        }
+        for server in members.iter().filter_map(tags::Server::of) {
+            routes.remembered.remove(&server.datacenter);
+        }
+        let mut found = addresses(&members);
+        found.remove(&self.config.datacenter);
+        for datacenter in found.keys() {
+            let peer = routes.peers.entry(datacenter.clone());
+            peer.or_insert_with(|| self.peer(datacenter));
+        }
+        routes.peers.retain(|datacenter, peer| {
+            let new = found.remove(datacenter).unwrap_or_default();
+            if new != peer.addresses {
+                peer.remote.servers.set_consul(new.has_consul);
+                peer.remote.servers.set(&new.alive, &new.failed);
+                peer.addresses = new;
+            }
+            peer.remote.known() > 0 || Arc::strong_count(&peer.remote) > 1
+        });
+        routes.members = members;
+        routes
+    }
+
+    fn peer(&self, datacenter: &Datacenter) -> Peer {
+        let servers = Servers::of_datacenter(datacenter, &self.calls, &self.metrics, &self.tasks);
+        let remote = Remote::new(servers, Arc::clone(&self.config));
+        Peer {
+            remote: Arc::new(remote.viewing(datacenter.clone())),
+            addresses: Addresses::default(),
+        }
     }
 }
 
-fn in_order(
+fn is_listed(member: &Member) -> bool {
+    !matches!(member.status, MemberStatus::None | MemberStatus::Left)
+}
+
+/// Finds the addresses at which the servers of each datacenter take calls.
+fn addresses(members: &[Member]) -> BTreeMap<Datacenter, Addresses> {
+    let servers = members
+        .iter()
+        .filter(|it| is_listed(it))
+        .filter_map(tags::Server::of);
+    let servers: Vec<_> = servers.sorted_by_key(|server| server.address).collect();
+    let is_alive = |server: &tags::Server| server.status == MemberStatus::Alive;
+    let mut found: BTreeMap<_, Addresses> = BTreeMap::new();
+    for server in &servers {
+        let of_datacenter = found.entry(server.datacenter.clone()).or_default();
+        of_datacenter.has_consul |= !server.is_herald();
+        if is_alive(server) {
+            of_datacenter.alive.push(server.address);
+        } else if !servers
+            .iter()
+            .any(|it| is_alive(it) && it.address == server.address)
+        {
+            // No living server has taken its address over.
+            of_datacenter.failed.push(server.address);
+        }
+    }
+    found
+}
+
+/// Lists the local datacenter, and the others by their distance.
+pub(super) fn in_order(
     local: Datacenter,
     members: &[Member],
     distance: impl Fn(&str) -> Option<Duration>,
 ) -> Vec<Datacenter> {
     let mut found: BTreeMap<Datacenter, Vec<Duration>> = BTreeMap::new();
-    let here = |member: &&Member| !matches!(member.status, MemberStatus::None | MemberStatus::Left);
-    for member in members.iter().filter(here) {
+    for member in members.iter().filter(|it| is_listed(it)) {
         // What a foreign agent says of itself may be no name at all.
         let Some(Ok(datacenter)) = member.tags.get("dc").map(|name| name.parse()) else {
             continue;
@@ -38,6 +219,13 @@ fn in_order(
         .into_iter()
         .map(|(datacenter, distances)| (median(distances), datacenter))
         .collect();
+    others.sort_unstable();
+    // Measured distances wander, and must not swap neighbours at each call.
+    let mut nearest: Option<Duration> = None;
+    for (distance, _) in &mut others {
+        let reaches = |it: &Duration| *distance <= it.saturating_add(*it / 5 + SAME_DISTANCE);
+        *distance = *nearest.insert(nearest.filter(reaches).unwrap_or(*distance));
+    }
     others.sort_unstable();
     let others = others.into_iter().map(|(_, datacenter)| datacenter);
     std::iter::once(local).chain(others).collect()
@@ -96,6 +284,22 @@ mod tests {
             _ => None,
         };
         assert_eq!(names(&members, distance), ["dc1", "near", "far", "unknown"]);
+    }
+
+    #[test]
+    fn datacenters_at_a_similar_distance_stand_by_name() {
+        let members = ["a", "b", "c"].map(|name| server(name, name, MemberStatus::Alive));
+        for (millis, expected) in [
+            ([44, 40, 38], ["dc1", "a", "b", "c"]),
+            ([3, 1, 2], ["dc1", "a", "b", "c"]),
+            ([80, 41, 40], ["dc1", "b", "c", "a"]),
+        ] {
+            let distance = |name: &str| {
+                let place = members.iter().position(|it| it.name == name)?;
+                Some(Duration::from_millis(millis[place]))
+            };
+            assert_eq!(names(&members, distance), expected);
+        }
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures_util::future::try_join_all;
 
 use super::authorize::{Resource, Right};
-use super::call::{Api, Role};
+use super::call::{Api, Route};
 use super::error::MethodError;
 use super::forward::Excerpt;
 use super::methods::register::{Deregister, Register, rights_to_deregister, rights_to_register};
@@ -32,7 +32,7 @@ impl Api {
         context: &RequestContext,
         excerpt: Excerpt<'_>,
     ) -> Result<Arc<State>, MethodError> {
-        let role = self.route(context)?;
+        let route = self.route(context)?;
         self.authorize(
             context,
             &[
@@ -44,9 +44,9 @@ impl Api {
             index: None,
             ..context.clone()
         };
-        Ok(match role {
-            Role::Server(server) => server.long_poll(&context, &[]).await?.0,
-            Role::Client(remote) => Arc::new(remote.excerpt(&context, excerpt).await?),
+        Ok(match route {
+            Route::Here(server) => server.long_poll(&context, &[]).await?.0,
+            Route::Forward(remote) => Arc::new(remote.excerpt(&context, excerpt).await?),
         })
     }
 
@@ -69,7 +69,7 @@ impl Api {
         context: &RequestContext,
         operations: Vec<Operation>,
     ) -> Result<Index, MethodError> {
-        if let Role::Server(server) = self.route(context)? {
+        if let Route::Here(server) = self.route(context)? {
             self.authorize(context, &rights(&operations, &server.reader.state()))?;
             return Ok(server.commit(context, operations).await?.0);
         }

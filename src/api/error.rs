@@ -13,6 +13,9 @@ use crate::store::{Refusal, UnknownKind, catalog};
 /// Prefix that each hop puts before the error of the next one.
 pub(super) const HOP: &str = "rpc error making call: ";
 
+/// Beginning of the error of a server that could not reach the one to which it passes a call on.
+pub(super) const UNREACHED: &str = "rpc error getting client: ";
+
 /// Failure of a method. Nothing changed, unless a variant says so. Clients know the texts from Consul.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MethodError {
@@ -144,6 +147,11 @@ impl MethodError {
         matches!(self, Self::Denied(_) | Self::Remote(RemoteError::Denied(_)))
     }
 
+    /// Whether the server that was called has no such method.
+    pub(super) fn is_unknown_method(&self) -> bool {
+        matches!(self, Self::Remote(RemoteError::Failed(text)) if innermost(text).starts_with("rpc: can't find "))
+    }
+
     /// Whether a table has no room for a new entry.
     pub fn is_full(&self) -> bool {
         matches!(self, Self::Full(_) | Self::Remote(RemoteError::Full(_)))
@@ -178,6 +186,12 @@ fn innermost(mut text: &str) -> &str {
         text = rest;
     }
     text
+}
+
+/// Whether a server says that it could not pass a call on, as one of Consul does whose leader is dead.
+pub(super) fn is_lost_hop(text: &str) -> bool {
+    let inner = innermost(text);
+    inner.starts_with(UNREACHED) || (inner != text && inner == "EOF")
 }
 
 /// Whether a server says that what it was asked for is wrong.

@@ -3,11 +3,22 @@
 
 use std::collections::BTreeMap;
 
-use super::Api;
+use data_encoding::BASE64;
+use futures_util::future::join_all;
+
+use super::server::Server;
+use super::wire::{
+    KEYRING_OPERATION, KeyringReply, KeyringRequest, KeyringResponse, Map, decode, encode,
+};
+use super::{Api, MethodError};
 use crate::gossip::membership::Membership;
 use crate::gossip::pool::{KeyReport, Pool, PoolError};
 use crate::gossip::serf::KeyOperation;
-use crate::types::Datacenter;
+use crate::types::{Datacenter, RequestContext};
+
+/// The reason why another datacenter is not asked.
+const UNVERIFIED: &str = "not asked, since keys travel only over TLS with verified certificates \
+    (verify_outgoing and verify_incoming): repeat the command on a server there";
 
 /// Most members that repeat each answer.
 pub const RELAY_FACTOR_MAX: u8 = 5;
@@ -48,7 +59,7 @@ impl KeyQueryOptions {
 pub struct PoolKeys {
     /// Whether it is the pool of all datacenters.
     pub wan: bool,
-    /// The datacenter of the server that asked.
+    /// The datacenter of the server that asked the members.
     pub datacenter: Datacenter,
     /// What members say besides, by name.
     pub messages: BTreeMap<String, String>,
@@ -65,9 +76,10 @@ pub struct PoolKeys {
 
 impl Api {
     /// Has the members of both pools do something with their keys, and gives their answers: those
-    /// of the WAN pool first, if it was asked.
+    /// of the WAN pool first, if it was asked, and those of the other datacenters last.
     pub async fn ask_keys(
         &self,
+        context: &RequestContext,
         membership: &Membership,
         operation: &KeyOperation,
         asking: KeyQueryOptions,
@@ -80,16 +92,122 @@ impl Api {
                 None => None,
             }
         };
-        let (wan, lan) = tokio::join!(ask_wan, ask(&membership.lan));
+        let server = self.server().ok().filter(|_| !asking.lan_only);
+        let others = server.iter().flat_map(|server| {
+            let others = server.datacenters().into_iter().skip(1);
+            others.map(|it| server.ask_keys_of(it, context, request(operation, asking)))
+        });
+        let others = join_all(others.collect::<Vec<_>>());
+        let (wan, lan, others) = tokio::join!(ask_wan, ask(&membership.lan), others);
         let answer = |wan, report| PoolKeys::new(wan, self.datacenter(), report);
         let wan = wan.map(|report| answer(true, report));
-        wan.into_iter().chain([answer(false, lan)]).collect()
+        wan.into_iter()
+            .chain([answer(false, lan)])
+            .chain(others)
+            .collect()
     }
 }
 
+impl Server {
+    /// Has a server of another datacenter ask its LAN pool.
+    async fn ask_keys_of(
+        &self,
+        datacenter: Datacenter,
+        context: &RequestContext,
+        request: Vec<u8>,
+    ) -> PoolKeys {
+        let mut answer = PoolKeys::empty(false, &datacenter);
+        let context = RequestContext {
+            datacenter: Some(datacenter.clone()),
+            ..context.clone()
+        };
+        let asked = async {
+            if !self.across.as_ref().is_some_and(|wan| wan.is_verified()) {
+                return Err(MethodError::invalid(UNVERIFIED));
+            }
+            let remote = self.remote(&datacenter)?;
+            let octets = remote.write(&context, KEYRING_OPERATION, &request).await?;
+            let responses = decode::<KeyringReply<'_>>(&octets)?.responses;
+            let lan = responses.into_iter().find(|response| !response.wan);
+            answer.take(lan.ok_or(MethodError::invalid("its server has asked no pool"))?);
+            Ok(())
+        };
+        if let Err(error) = asked.await {
+            answer.error = Some(error.to_string());
+        }
+        answer
+    }
+}
+
+/// Encodes the request to another datacenter.
+fn request(operation: &KeyOperation, asking: KeyQueryOptions) -> Vec<u8> {
+    let (name, key): (_, &[u8]) = match operation {
+        KeyOperation::List => ("list", &[]),
+        KeyOperation::Install(key) => ("install", key),
+        KeyOperation::Use(key) => ("use", key),
+        KeyOperation::Remove(key) => ("remove", key),
+    };
+    encode(&KeyringRequest {
+        forwarded: true,
+        key: BASE64.encode(key).into(),
+        operation: name.into(),
+        relay_factor: asking.relay_factor,
+        ..KeyringRequest::default()
+    })
+}
+
 impl PoolKeys {
-    fn new(wan: bool, datacenter: &Datacenter, report: Result<KeyReport, PoolError>) -> Self {
-        let mut answer = Self {
+    /// Names the pool for people.
+    pub fn pool(&self) -> String {
+        if self.wan {
+            return "WAN".to_owned();
+        }
+        format!("{} (LAN)", self.datacenter)
+    }
+
+    /// Gives it the form of the agent RPC.
+    pub(super) fn response(&self) -> KeyringResponse<'_> {
+        fn counts(counts: &BTreeMap<String, usize>) -> Map<'_, u64> {
+            Map(counts
+                .iter()
+                .map(|(key, count)| (key.into(), *count as u64))
+                .collect())
+        }
+        let messages = self.messages.iter();
+        KeyringResponse {
+            datacenter: self.datacenter.as_str().into(),
+            error: self.error.as_deref().unwrap_or_default().into(),
+            keys: Some(counts(&self.keys)),
+            messages: Some(Map(messages
+                .map(|(name, text)| (name.into(), text.into()))
+                .collect())),
+            members: self.members as u64,
+            primary_keys: Some(counts(&self.primary_keys)),
+            wan: self.wan,
+            ..KeyringResponse::default()
+        }
+    }
+
+    /// Takes what a server of another datacenter has answered.
+    fn take(&mut self, response: KeyringResponse<'_>) {
+        let number = |count: u64| count.try_into().unwrap_or(usize::MAX);
+        let counts = |map: Option<Map<'_, u64>>| {
+            let pairs = map.unwrap_or_default().0.into_iter();
+            pairs
+                .map(|(key, count)| (key.into(), number(count)))
+                .collect()
+        };
+        let messages = response.messages.unwrap_or_default().0.into_iter();
+        self.messages = messages
+            .map(|(name, text)| (name.into(), text.into()))
+            .collect();
+        (self.keys, self.primary_keys) = (counts(response.keys), counts(response.primary_keys));
+        self.members = number(response.members);
+        self.error = (!response.error.is_empty()).then(|| response.error.into());
+    }
+
+    fn empty(wan: bool, datacenter: &Datacenter) -> Self {
+        Self {
             wan,
             datacenter: datacenter.clone(),
             messages: BTreeMap::new(),
@@ -97,7 +215,11 @@ impl PoolKeys {
             primary_keys: BTreeMap::new(),
             members: 0,
             error: None,
-        };
+        }
+    }
+
+    fn new(wan: bool, datacenter: &Datacenter, report: Result<KeyReport, PoolError>) -> Self {
+        let mut answer = Self::empty(wan, datacenter);
         match report {
             Ok(report) => answer.count(report),
             Err(error) => answer.error = Some(error.to_string()),
@@ -135,11 +257,7 @@ pub fn mistakes(answers: &[PoolKeys]) -> Vec<String> {
         let Some(error) = &answer.error else {
             continue;
         };
-        lines.push(if answer.wan {
-            format!("WAN error: {error}")
-        } else {
-            format!("{} (LAN) error: {error}", answer.datacenter)
-        });
+        lines.push(format!("{} error: {error}", answer.pool()));
         let messages = answer.messages.iter();
         lines.extend(messages.map(|(name, message)| format!("{name}: {message}")));
     }

@@ -69,6 +69,9 @@ pub(crate) trait Read: Sized + Send + Sync + 'static {
 pub(crate) trait Row: Encode + Serialize {
     /// Removes the parts that the caller may not read; returns whether the row is shown at all.
     fn redact(&mut self, grants: &dyn Grants) -> bool;
+
+    /// Replaces its addresses by those for other datacenters (`translate_wan_addrs`).
+    fn translate(&mut self) {}
 }
 
 /// A change of the replicated state. The type is the validated request.
@@ -102,9 +105,16 @@ pub(crate) trait Write: Sized + Send + Sync + 'static {
 pub(crate) trait Lookup: 'static {
     /// Name on the agent RPC: `Status.Leader`.
     const METHOD: &'static str;
+    /// Whether a server of the datacenter that the request names answers; else the one that is asked.
+    const HAS_DATACENTER: bool = true;
 
-    /// The answer, which every valid token may read.
+    /// The answer.
     type Reply: for<'a> Decode<'a> + Encode + Serialize + Send;
+
+    /// Gives the right that the caller needs besides a valid token.
+    fn rights() -> Option<Right<'static>> {
+        None
+    }
 
     /// Answers from what the server knows.
     fn answer(server: &Server) -> Self::Reply;

@@ -2,10 +2,11 @@
 //!
 //! - `methods` lists the methods, with a file for each group; `method` has their three traits.
 //! - `call` is the one way in: datacenter, rights, freshness, wait, read, redact.
-//! - `server` carries a call out on a server; `forward` sends it there from a client agent.
+//! - `server` carries a call out on a server; `forward` sends it there from a client agent, or to one of
+//!   the other `datacenters`.
 //! - `wire` defines requests and rows for msgpack and JSON; `rpc` serves the agent RPC.
 //! - `confirm` asks every server whether it has applied a change.
-//! - `views` keeps on a client agent what its DNS is asked for.
+//! - `views` keeps what DNS is asked for on a client agent, or of another datacenter.
 //!
 //! **Invariant**: no method gives rows or changes the state before the [`Authorizer`] was asked.
 
@@ -40,12 +41,12 @@ pub use self::error::{MethodError, QueryMiss, RemoteError};
 pub use self::event::unsent;
 pub use self::forward::{Excerpt, Servers};
 pub use self::keyring::{KeyQueryOptions, PoolKeys, RELAY_FACTOR_MAX, RelayFactorError, mistakes};
-pub(crate) use self::method::{Lookup, Read, Write};
+pub(crate) use self::method::{Lookup, Read, Row, Write};
 pub use self::rpc::Methods;
 pub(crate) use self::selection::HealthFilter;
 pub use self::server::ReadMeta;
 pub use self::several::several;
-pub use self::views::{Presence, ViewKey, Views, WantError};
+pub use self::views::{Absent, Failovers, Presence, ViewKey, Views, WantError};
 pub use crate::raft::ProposeError;
 
 #[cfg(test)]

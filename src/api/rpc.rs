@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::answer::RowIter;
 use super::call::Api;
-use super::error::MethodError;
+use super::error::{MethodError, UNREACHED};
 use super::method::{Lookup, Read, Write};
 use super::server::ReadMeta;
 use super::turns::{ROW_OCTETS, Turns};
@@ -41,11 +41,24 @@ impl Methods {
     /// Reads the context of a call, which must name its datacenter. That error comes before
     /// those of validation, since agents take it for a name that does not exist.
     pub(super) fn context(&self, call: Call<'_>) -> Result<RequestContext, Fault> {
-        let context = decode::<Header<'_>>(call)?.into_context(call.peer);
+        let context = self.context_of(decode(call)?, call)?;
         if context.datacenter.is_none() {
             return Err(MethodError::NoPathToDatacenter.into());
         }
         self.api.route(&context)?;
+        Ok(context)
+    }
+
+    /// Refuses to pass on a call that has come from another datacenter: it might go round for ever.
+    fn context_of(&self, header: Header<'_>, call: Call<'_>) -> Result<RequestContext, Fault> {
+        let has_crossed = header.shared.has_crossed;
+        let context = header.into_context(call.peer);
+        if has_crossed && self.api.is_foreign(&context) {
+            let own = self.api.datacenter();
+            return Err(Fault::Answer(format!(
+                "{UNREACHED}the server at its address is of {own}"
+            )));
+        }
         Ok(context)
     }
 }
@@ -85,7 +98,10 @@ pub(super) const fn write<M: Write>() -> Method {
 /// Lists a lookup.
 pub(super) const fn lookup<M: Lookup>() -> Method {
     (M::METHOD, |methods, call| {
-        Box::pin(async move { Ok(encode(&methods.api.look_up::<M>(token(call)).await?)) })
+        Box::pin(async move {
+            let context = methods.context_of(decode(call).unwrap_or_default(), call)?;
+            Ok(encode(&methods.api.look_up::<M>(&context).await?))
+        })
     })
 }
 

@@ -7,10 +7,12 @@ use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::Duration;
 
+use itertools::Itertools as _;
 use rand::RngExt;
 
 use super::capacity::Capacity;
 use super::config::Config;
+use super::datacenters::{Wan, in_order};
 use super::error::{MethodError, RemoteError};
 use super::forward::Remote;
 use super::wire::QueryMeta;
@@ -18,8 +20,8 @@ use crate::clock;
 use crate::gossip::membership::Membership;
 use crate::gossip::pool::Pool;
 use crate::raft::{FreshError, Raft};
-use crate::store::{Command, Operation, Outcome, Reader, Reply, Scope, State, Watcher};
-use crate::types::{Consistency, Index, RequestContext};
+use crate::store::{Command, Operation, Outcome, Reader, Reply, Scope, State, Watcher, failover};
+use crate::types::{Consistency, Datacenter, Index, RequestContext};
 
 /// What is said of the last contact where there was none: the longest time that agents can read.
 const NEVER: Duration = Duration::from_nanos(i64::MAX.unsigned_abs());
@@ -40,6 +42,8 @@ pub(crate) struct Server {
     pub(super) membership: Option<Membership>,
     /// The other servers; `None` where the API runs without the agent RPC.
     pub(super) others: Option<Remote>,
+    /// The other datacenters; `None` outside the WAN pool.
+    pub(super) across: Option<Arc<Wan>>,
     pub(super) capacity: Arc<Capacity>,
     /// Newest kind of operation that all servers can apply.
     pub(super) newest_kind: Arc<AtomicU16>,
@@ -72,6 +76,27 @@ impl Server {
     /// Gives the WAN pool, if this server is in one.
     pub(super) fn wan(&self) -> Option<&Pool> {
         self.membership.as_ref()?.wan.as_ref()
+    }
+
+    /// Gives the servers of another datacenter.
+    pub(super) fn remote(&self, datacenter: &Datacenter) -> Result<Arc<Remote>, MethodError> {
+        let wan = self
+            .across
+            .as_ref()
+            .ok_or(MethodError::NoPathToDatacenter)?;
+        wan.remote(datacenter)
+    }
+
+    /// Lists the known datacenters: the local one, then by the median round-trip time to their servers,
+    /// and at a similar one by name. Servers that failed still count; those that left do not.
+    pub(super) fn datacenters(&self) -> Vec<Datacenter> {
+        let local = self.config.datacenter.clone();
+        let Some(pool) = self.wan() else {
+            return vec![local];
+        };
+        let mut known = in_order(local, &pool.members(), |name| pool.round_trip(name));
+        known.extend(self.across.iter().flat_map(|wan| wan.remembered()));
+        known.into_iter().unique().collect()
     }
 
     /// Gives the state once the index of `scopes` is above `context.index`, or the wait is over.
@@ -124,7 +149,8 @@ impl Server {
         operations: Vec<impl Into<Operation>>,
     ) -> Result<(Index, Vec<Reply>), MethodError> {
         let newest = self.newest_kind.load(Ordering::Relaxed);
-        let command = Command::new(rand::rng().random(), operations).fit(newest)?;
+        let command = Command::new(rand::rng().random(), operations);
+        let command = failover::with_policies(command).fit(newest)?;
         let entering = self.capacity.admit(&self.reader, &command.operations)?;
         match self.raft.propose_with(context, command, entering).await? {
             Outcome::Applied { index, replies } => Ok((index, replies)),

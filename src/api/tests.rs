@@ -31,6 +31,7 @@ async fn api(tasks: &Tasks) -> Api {
         address: (Ipv4Addr::LOCALHOST, 8300).into(),
         wait_default: Duration::from_secs(300),
         wait_max: Duration::from_secs(600),
+        translate_wan_addrs: false,
         limits: crate::api::Limits::default(),
     };
     Api::new(config, reader, proposer)

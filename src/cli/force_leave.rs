@@ -3,7 +3,7 @@
 use anyhow::{Context, anyhow};
 use serde_json::Value;
 
-use super::connection::Connection;
+use super::connection::{Connection, with_query};
 use super::{Exit, block_on, flags};
 use crate::client::http::encode;
 
@@ -16,6 +16,9 @@ pub(super) struct Options {
     /// Also take it off the list of members.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     prune: bool,
+    /// The member is a server of the WAN pool, such as s1.dc2; for servers only.
+    #[arg(long, num_args = 0..=1, default_value_t = false)]
+    wan: bool,
     /// Name of the member, as `members` shows it.
     node: Vec<String>,
 }
@@ -26,8 +29,13 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
         return Err(anyhow!("A single node name must be specified to force leave.").into());
     };
     let client = options.connection.client()?;
-    let prune = if options.prune { "?prune=1" } else { "" };
-    let path = format!("/v1/agent/force-leave/{}{prune}", encode(node));
+    let switches = [("prune=1", options.prune), ("wan=1", options.wan)];
+    let given = switches.iter().filter(|(_, is_given)| *is_given);
+    let parameters: Vec<_> = given.map(|(text, _)| (*text).to_owned()).collect();
+    let path = with_query(
+        &format!("/v1/agent/force-leave/{}", encode(node)),
+        &parameters,
+    );
     block_on(client.put(&path, &Value::Null))?.context("Error force leaving")?;
     Ok(())
 }

@@ -68,6 +68,8 @@ struct Pool {
     #[serde(default)]
     primary_keys: BTreeMap<String, usize>,
     num_nodes: usize,
+    /// Why another datacenter has not answered in full.
+    error: Option<String>,
 }
 
 pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
@@ -143,6 +145,9 @@ impl Pool {
             (true, _) => print("\nWAN:\n"),
             (false, "") => print(&format!("\n{datacenter} (LAN):\n")),
             (false, segment) => print(&format!("\n{datacenter} (LAN) [{}]:\n", escape(segment))),
+        }
+        if let Some(error) = &self.error {
+            print(&format!("  ===> {}\n", escape(error)));
         }
         for (name, message) in &self.messages {
             print(&format!("  ===> {}: {}\n", escape(name), escape(message)));

@@ -20,7 +20,7 @@ keys! {
         node_id: Option<NodeId> => key("node_id"),
         /// Directory for what must survive a restart. The agent needs it, except with `-dev`.
         data_dir: Option<PathBuf> => key("data_dir"),
-        /// Name of the primary datacenter. Only the agent's own is accepted.
+        /// Name of the primary datacenter. It has no effect: herald copies nothing between datacenters.
         primary_datacenter: Option<Datacenter> => key("primary_datacenter"),
         /// Keeps the keys of gossip in memory only, not in files of `data_dir`.
         disable_keyring_file: bool => key("disable_keyring_file"),
@@ -170,7 +170,7 @@ impl Identity {
     /// Refuses keys that do not go together, and makes `bootstrap` of a `bootstrap_expect` of 1.
     pub(super) fn validate(&mut self, host: &Host, tree: &Node) -> Result<(), Problem> {
         const NO_SERVER: &str = "only a server founds a cluster: it needs -server";
-        let (expect, own) = (self.expect, &self.datacenter);
+        let expect = self.expect;
         let refuse = |key, message: &str| Err(tree.problem(key, message));
         if expect > 0 && self.bootstrap {
             let text = format!("{expect} excludes bootstrap, which means that there are no others");
@@ -190,11 +190,6 @@ impl Identity {
         if self.server && host.server_port.is_none() {
             let text = "agents find a server by this port, it cannot be off";
             return refuse("ports.server", text);
-        }
-        // A primary datacenter matters only to ACLs, certificates and intentions, which herald lacks.
-        if host.primary_datacenter.as_ref().is_some_and(|it| it != own) {
-            let text = format!("is not supported yet, unless it is the agent's own, {own}");
-            return refuse("primary_datacenter", &text);
         }
         if expect == 1 {
             (self.bootstrap, self.expect) = (true, 0);

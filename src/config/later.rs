@@ -143,7 +143,7 @@ const TELEMETRY: [&str; 22] = [
 
 const TLS: [&str; 2] = ["tls_cipher_suites", "tls_min_version"];
 
-const TOP: [&str; 61] = [
+const TOP: [&str; 60] = [
     "acl",
     "acl_agent_master_token",
     "acl_agent_token",
@@ -201,7 +201,6 @@ const TOP: [&str; 61] = [
     "tagged_addresses",
     "tls_cipher_suites",
     "tls_min_version",
-    "translate_wan_addrs",
     "ui_dir",
     "unix_sockets",
     "verify_incoming_https",

@@ -200,7 +200,9 @@ impl Upstream {
         request.source.ip = call.client.to_string().into();
         request.agent.node = call.agent.as_str().into();
         request.agent.datacenter = api.datacenter().as_str().into();
-        let result = api.execute(&context, &request, turns, |result, _| result.into());
+        let result = api.execute(&context, &request, turns, |result, _| {
+            QueryInstances::new(result, false)
+        });
         match timeout_at(limit, result).await {
             Ok(Ok(instances)) => Ok(Some(instances)),
             Ok(Err(MethodError::Query(_))) => Ok(None),

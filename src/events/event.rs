@@ -160,7 +160,7 @@ impl Event {
     }
 
     /// As the payload of a user event: keys in order, what is empty left out.
-    fn written(&self) -> Vec<u8> {
+    pub fn written(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(128 + self.payload.len());
         let id = self.id.to_string();
         let before = [

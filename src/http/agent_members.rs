@@ -100,9 +100,10 @@ async fn leave(State(app): State<Shared>) -> Result<StatusCode, ApiError> {
     }
 }
 
-/// `PUT /v1/agent/force-leave/:node`: Declares that a failed member has left.
+/// `PUT /v1/agent/force-leave/:node?wan`: Declares that a failed member has left.
 ///
-/// A server declares it in the WAN pool too.
+/// A server declares it in the WAN pool too. With `wan` it does so only there, for a member such as
+/// `s1.dc2`. A datacenter is forgotten once all its servers have left.
 ///
 /// - `prune`: Also removes the member from the list.
 ///
@@ -115,6 +116,12 @@ async fn force_leave(
 ) -> Result<StatusCode, ApiError> {
     let prune = query.has("prune");
     let membership = app.membership()?;
+    if is_wan(&query) {
+        let wan = membership.wan.as_ref();
+        let wan =
+            wan.ok_or_else(|| ApiError::internal("Must be a server to change the WAN pool"))?;
+        return expel(wan, &node, prune).await.map(|()| StatusCode::OK);
+    }
     expel(&membership.lan, &node, prune).await?;
     if let Some(wan) = &membership.wan {
         let name = format!("{node}.{}", app.control.description().datacenter);

@@ -19,7 +19,7 @@ use crate::api::methods::register::{Deregister, Register};
 use crate::api::wire::{DeregisterRequest, RegisterError, RegisterRequest};
 use crate::document::{Dialect, Fields};
 use crate::store::catalog::Deregistration;
-use crate::types::{Consistency, NodeName, RequestContext, SERF_HEALTH, Status};
+use crate::types::{Consistency, Failover, NodeName, RequestContext, SERF_HEALTH, Status};
 
 /// Names the node whose agent has what was removed, and brings it back.
 const OWNER: HeaderName = HeaderName::from_static("x-herald-owner");
@@ -69,6 +69,9 @@ async fn put_entries(
     body: RegisterRequest<'static>,
 ) -> Result<Json<bool>, ApiError> {
     let (datacenter, registration) = body.validate()?;
+    if let Some(service) = &registration.service {
+        Failover::of(&service.meta).map_err(|error| ApiError::bad_request(error.to_string()))?;
+    }
     context.datacenter = datacenter;
     app.api
         .write(&context, Register::from(registration))

@@ -86,8 +86,9 @@ async fn overview(get: Get) -> Result<Response, ApiError> {
     let answer = get
         .read::<GetOverview>(&DatacenterRequest::default())
         .await?;
-    let (app, token) = (&get.app, get.context.token.clone());
-    let voters = app.api.voters(token, &app.control.members(false)).await?;
+    let (app, context) = (&get.app, &get.context);
+    let members = app.control.members(app.api.is_foreign(context));
+    let voters = app.api.voters(context, &members).await?;
     let encode = |mut rows: RowIter<'_, GetOverview>| {
         json::to_vec(&rows.next().map(|row| row.with_voters(voters))).map(json::body_response)
     };

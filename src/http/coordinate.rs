@@ -29,17 +29,16 @@ pub(crate) fn routes(routes: Routes) -> Routes {
         .write("/v1/coordinate/update", update)
 }
 
-/// `GET /v1/coordinate/datacenters`: Lists the datacenters by name, with the coordinates of their
-/// servers.
+/// `GET /v1/coordinate/datacenters`: Lists the datacenters with the coordinates of their servers.
+///
+/// Servers of herald keep the order of `/v1/catalog/datacenters`.
 ///
 /// Answer: list of `DatacenterRecord`.
 async fn datacenters(
     app: State<Shared>,
     token: Token,
 ) -> Result<Json<Vec<DatacenterRecord>>, ApiError> {
-    let Json(mut rows) = look_up::<ListDatacenters>(app, token).await?;
-    rows.sort_by(|one, other| one.datacenter.cmp(&other.datacenter));
-    Ok(Json(rows))
+    look_up::<ListDatacenters>(app, token).await
 }
 
 /// `GET /v1/coordinate/nodes`: Lists the network coordinates of the nodes.

@@ -7,6 +7,7 @@ use axum::response::{IntoResponse, Response};
 use data_encoding::BASE64;
 use serde::Serialize;
 
+use crate::api::methods::internal::EventFire;
 use crate::api::unsent;
 use crate::clock;
 use crate::events::{Event, EventError};
@@ -62,7 +63,7 @@ impl<'a> EventShape<'a> {
     }
 }
 
-/// `PUT /v1/event/fire/:name`: Sends an event to the agents of the datacenter.
+/// `PUT /v1/event/fire/:name?dc`: Sends an event to the agents of a datacenter.
 ///
 /// The body is the payload of the event.
 ///
@@ -83,12 +84,16 @@ async fn fire(
     Tail(name): Tail,
     Octets(payload): Octets,
 ) -> Result<Response, ApiError> {
-    app.api.require_local(&context)?;
     let filter = |name| query.get(name).unwrap_or_default();
     let [node, service, tag] = ["node", "service", "tag"].map(filter);
     let event = Event::new(&name, &payload, node, service, tag)?;
-    let fired = event.fire(&app.membership()?.lan).await;
-    fired.map_err(|error| not_fired(&error))?;
+    if app.api.is_foreign(&context) {
+        let payload = event.written();
+        app.api.write(&context, EventFire { name, payload }).await?;
+    } else {
+        let fired = event.fire(&app.membership()?.lan).await;
+        fired.map_err(|error| not_fired(&error))?;
+    }
     Ok(Json(EventShape::new(&event)).into_response())
 }
 
@@ -107,7 +112,6 @@ async fn list(
     context: RequestContext,
     query: Query,
 ) -> Result<Response, ApiError> {
-    app.api.require_local(&context)?;
     let wanted = query.get_filled("name");
     let deadline = clock::now() + app.api.wait(&context);
     let waits = context.index.is_some_and(|index| index > Index::ZERO);

@@ -1,6 +1,7 @@
 //! `/v1/operator/keyring`: the keys that encrypt gossip, on all members of both pools.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -12,9 +13,10 @@ use crate::api::{KeyQueryOptions, PoolKeys, RelayFactorError, mistakes, several}
 use crate::document::{Dialect, Fields};
 use crate::gossip::keyring::Key;
 use crate::gossip::serf::KeyOperation;
+use crate::types::RequestContext;
 
 use super::error::ApiError;
-use super::extract::{ApiBody, ApiJson};
+use super::extract::{ApiBody, ApiJson, Token};
 use super::json::Json;
 use super::query::{Query, cut, parse_bool};
 use super::routes::Routes;
@@ -46,6 +48,9 @@ struct PoolShape<'a> {
     primary_keys: BTreeMap<&'a str, usize>,
     #[serde(rename = "NumNodes")]
     members: usize,
+    /// Why another datacenter has not answered in full.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<&'a str>,
 }
 
 impl<'a> PoolShape<'a> {
@@ -60,6 +65,7 @@ impl<'a> PoolShape<'a> {
             keys: &answer.keys,
             primary_keys: named.map(|(key, count)| (key.as_str(), *count)).collect(),
             members: answer.members,
+            error: answer.error.as_deref(),
         }
     }
 }
@@ -141,14 +147,23 @@ fn out_of_range(error: RelayFactorError) -> ApiError {
 /// `GET /v1/operator/keyring?relay-factor`: Lists the gossip keys of each pool, and how many
 /// members have them.
 ///
+/// Other datacenters are asked only over TLS with verified certificates. One that does not answer in
+/// full has an `Error`.
+///
 /// - `local-only`: `true` asks only the LAN pool.
 ///
 /// Answer: list of object.
 ///
 /// # Errors
 /// 400: a parameter is invalid. 500: the agent is no server, or not all members answered.
-async fn list(State(app): State<Shared>, query: Query) -> Result<Response, ApiError> {
-    let answers = app.ask(&KeyOperation::List, asking(&query)?).await?;
+async fn list(
+    State(app): State<Shared>,
+    Token(token): Token,
+    query: Query,
+) -> Result<Response, ApiError> {
+    let answers = app.ask(token, &KeyOperation::List, asking(&query)?).await?;
+    let own = answers.partition_point(|it| it.datacenter == *app.api.datacenter());
+    require_success(&answers[..own], false)?;
     let shown: Vec<_> = answers.iter().map(PoolShape::new).collect();
     Ok(Json(shown).into_response())
 }
@@ -162,11 +177,12 @@ async fn list(State(app): State<Shared>, query: Query) -> Result<Response, ApiEr
 /// may have.
 async fn install(
     State(app): State<Shared>,
+    Token(token): Token,
     query: Query,
     ApiJson(body): ApiJson<KeyBody>,
 ) -> Result<StatusCode, ApiError> {
     let operation = KeyOperation::Install(body.validate()?);
-    app.change(&operation, &query).await
+    app.change(token, &operation, &query).await
 }
 
 /// `PUT /v1/operator/keyring?relay-factor`: Makes all members encrypt with a key that they have.
@@ -178,11 +194,12 @@ async fn install(
 /// may have.
 async fn make_primary(
     State(app): State<Shared>,
+    Token(token): Token,
     query: Query,
     ApiJson(body): ApiJson<KeyBody>,
 ) -> Result<StatusCode, ApiError> {
     let operation = KeyOperation::Use(body.validate()?);
-    app.change(&operation, &query).await
+    app.change(token, &operation, &query).await
 }
 
 /// `DELETE /v1/operator/keyring?relay-factor`: Removes a gossip key from all members.
@@ -194,26 +211,35 @@ async fn make_primary(
 /// may have.
 async fn remove(
     State(app): State<Shared>,
+    Token(token): Token,
     query: Query,
     ApiJson(body): ApiJson<KeyBody>,
 ) -> Result<StatusCode, ApiError> {
     let operation = KeyOperation::Remove(body.validate()?);
-    app.change(&operation, &query).await
+    app.change(token, &operation, &query).await
 }
 
 impl App {
     async fn change(
         &self,
+        token: Option<Arc<str>>,
         operation: &KeyOperation,
         query: &Query,
     ) -> Result<StatusCode, ApiError> {
-        self.ask(operation, asking_for_change(query)?).await?;
+        let answers = self
+            .ask(token, operation, asking_for_change(query)?)
+            .await?;
+        let has_others = answers
+            .iter()
+            .any(|it| it.datacenter != *self.api.datacenter());
+        require_success(&answers, has_others)?;
         Ok(StatusCode::OK)
     }
 
-    /// Asks the members of both pools.
+    /// Asks the members of all pools.
     async fn ask(
         &self,
+        token: Option<Arc<str>>,
         operation: &KeyOperation,
         asking: KeyQueryOptions,
     ) -> Result<Vec<PoolKeys>, ApiError> {
@@ -222,13 +248,33 @@ impl App {
             return Err(ApiError::internal(text));
         }
         let membership = self.membership()?;
-        let asked = self.api.ask_keys(membership, operation, asking);
-        let answers = asked.await;
-        match mistakes(&answers) {
-            lines if lines.is_empty() => Ok(answers),
-            lines => Err(ApiError::internal(several(&lines))),
-        }
+        let context = RequestContext {
+            token,
+            ..RequestContext::default()
+        };
+        Ok(self
+            .api
+            .ask_keys(&context, membership, operation, asking)
+            .await)
     }
+}
+
+/// Fails with a line for each mistake. If it `tells_successes`, a last line names the other pools.
+fn require_success(answers: &[PoolKeys], tells_successes: bool) -> Result<(), ApiError> {
+    let lines = mistakes(answers);
+    if lines.is_empty() {
+        return Ok(());
+    }
+    let mut text = several(&lines);
+    let done: Vec<_> = answers
+        .iter()
+        .filter(|it| it.error.is_none())
+        .map(PoolKeys::pool)
+        .collect();
+    if tells_successes && !done.is_empty() {
+        text = format!("{text}The change is made in: {}\n", done.join(", "));
+    }
+    Err(ApiError::internal(text))
 }
 
 #[cfg(test)]

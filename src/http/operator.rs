@@ -7,6 +7,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::delete;
 use serde::Serialize;
 
+use crate::api::methods::status::{Configuration, RaftServers};
 use crate::control::ClusterServer;
 use crate::gossip::tags;
 use crate::types::{Member, MemberStatus, NodeId, RequestContext};
@@ -34,62 +35,23 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct ConfigurationShape {
-    servers: Vec<ServerShape>,
-    index: u64,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct ServerShape {
-    #[serde(rename = "ID")]
-    id: String,
-    node: String,
-    address: String,
-    leader: bool,
-    protocol_version: &'static str,
-    voter: bool,
-}
-
-impl From<&ClusterServer> for ServerShape {
-    fn from(server: &ClusterServer) -> Self {
-        Self {
-            id: server.id.to_string(),
-            node: server.node.clone(),
-            address: server.address.to_string(),
-            leader: server.leader,
-            protocol_version: "3",
-            voter: server.voter,
-        }
-    }
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
 struct DigestShape {
     index: u64,
     digest: String,
 }
 
-/// `GET /v1/operator/raft/configuration`: Lists the servers of the cluster, as this server knows
+/// `GET /v1/operator/raft/configuration?dc`: Lists the servers of the cluster, as one of them knows
 /// them.
 ///
 /// Answer: object.
 ///
 /// # Errors
-/// 500: this is a client agent.
+/// 500: no server answers.
 async fn configuration(
     State(app): State<Shared>,
     context: RequestContext,
-) -> Result<Response, ApiError> {
-    app.api.require_local(&context)?;
-    let servers = app.cluster_servers()?;
-    let shape = ConfigurationShape {
-        servers: servers.iter().map(ServerShape::from).collect(),
-        // Which entry of the log said so last is not kept.
-        index: 0,
-    };
-    Ok(Json(shape).into_response())
+) -> Result<Json<RaftServers>, ApiError> {
+    Ok(Json(app.api.look_up::<Configuration>(&context).await?))
 }
 
 /// `DELETE /v1/operator/raft/peer`: Takes a server out of the cluster.
@@ -213,10 +175,7 @@ mod tests {
     fn server(number: u8) -> ClusterServer {
         ClusterServer {
             id: NodeId::from_u128(number.into()),
-            node: format!("s{number}"),
             address: ([10, 0, 0, number], 8300).into(),
-            leader: number == 1,
-            voter: true,
         }
     }
 
@@ -228,8 +187,16 @@ mod tests {
 
     #[test]
     fn servers_are_shown_as_the_reference_shows_them() {
-        let shape = ConfigurationShape {
-            servers: vec![ServerShape::from(&server(1))],
+        let server = crate::api::methods::status::RaftServer {
+            id: NodeId::from_u128(1).to_string(),
+            node: "s1".to_owned(),
+            address: "10.0.0.1:8300".to_owned(),
+            leads: true,
+            protocol_version: "3".to_owned(),
+            votes: true,
+        };
+        let shape = RaftServers {
+            servers: vec![server],
             index: 0,
         };
         let text = String::from_utf8(super::super::json::to_vec(&shape).unwrap()).unwrap();

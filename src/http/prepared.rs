@@ -16,6 +16,7 @@ use super::read::Get;
 use super::reply;
 use super::routes::Routes;
 use crate::api::ReadMeta;
+use crate::api::Row as _;
 use crate::api::methods::query::{self, Apply, ExecuteRequest, PreparedQuery, QueryIdRequest};
 use crate::api::wire::{QueryMeta, QuerySource, Text, record};
 use crate::document::{Dialect, Fields};
@@ -151,9 +152,13 @@ async fn execute(get: Get, headers: HeaderMap) -> Result<Response, ApiError> {
         ..ExecuteRequest::default()
     };
     let consistency = context.consistency;
+    let own = app.api.translates().then(|| app.api.datacenter().clone());
     let answer = app
         .api
-        .execute(context, &request, &app.turns, move |result, meta| {
+        .execute(context, &request, &app.turns, move |mut result, meta| {
+            if own.is_some_and(|own| result.datacenter != own.as_str()) {
+                result.nodes.translate();
+            }
             (with_meta(result, meta, consistency), meta)
         });
     let (body, meta) = answer.await.map_err(ApiError::of_read)?;

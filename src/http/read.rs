@@ -135,7 +135,9 @@ impl Get {
                     .close()
                     .indexed());
             };
-            answer.map_err(ApiError::of_read)
+            let mut answer = answer.map_err(ApiError::of_read)?;
+            answer.translates = app.api.translates() && app.api.is_foreign(context);
+            Ok(answer)
         }
     }
 
@@ -153,6 +155,9 @@ impl Get {
     /// Adds the headers of a read.
     pub(crate) fn marked(&self, mut response: Response, meta: ReadMeta) -> Response {
         reply::mark(response.headers_mut(), meta, self.context.consistency);
+        if self.app.api.translates() {
+            reply::mark_translating(response.headers_mut());
+        }
         if self.cached {
             reply::mark_cached(response.headers_mut(), meta.last_contact);
         }
@@ -173,12 +178,16 @@ impl Get {
     }
 }
 
-/// Serves a lookup. Its answer has no index.
+/// Serves a lookup at a server of this datacenter. Its answer has no index.
 pub(crate) async fn look_up<M: Lookup>(
     State(app): State<Shared>,
     Token(token): Token,
 ) -> Result<Json<M::Reply>, ApiError> {
-    Ok(Json(app.api.look_up::<M>(token).await?))
+    let context = RequestContext {
+        token,
+        ..RequestContext::default()
+    };
+    Ok(Json(app.api.look_up::<M>(&context).await?))
 }
 
 /// Reads `tag`, `node-meta`, `passing`, `filter` and `near`.

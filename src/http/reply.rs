@@ -14,6 +14,13 @@ const KNOWN_LEADER: HeaderName = HeaderName::from_static("x-consul-knownleader")
 const LAST_CONTACT: HeaderName = HeaderName::from_static("x-consul-lastcontact");
 const CONSISTENCY: HeaderName = HeaderName::from_static("x-consul-effective-consistency");
 const CACHE: HeaderName = HeaderName::from_static("x-cache");
+const TRANSLATE: HeaderName = HeaderName::from_static("x-consul-translate-addresses");
+
+/// Says that rows of other datacenters have their WAN addresses.
+pub(crate) fn mark_translating(headers: &mut HeaderMap) {
+    headers.insert(TRANSLATE, HeaderValue::from_static("true"));
+}
+
 /// Says that an answer to `?cached` is from a cache, and its age.
 pub(crate) fn mark_cached(headers: &mut HeaderMap, age: Duration) {
     headers.insert(CACHE, HeaderValue::from_static("HIT"));

@@ -15,13 +15,14 @@ use super::query::shown;
 use super::read::Get;
 use super::reply;
 use super::routes::Routes;
+use crate::api::methods::health::ServiceNodes;
 use crate::api::methods::session::{
     self, Apply, ApplyRequest, Renew, RenewReply, ServiceCheck, SessionRecord, SessionRequest,
 };
-use crate::api::wire::{Text, nanoseconds};
-use crate::api::{MethodError, Read, RowIter, Write as _};
+use crate::api::wire::{ServiceRequest, Text, nanoseconds};
+use crate::api::{HealthFilter, MethodError, Read, RowIter, Write as _};
 use crate::document::{self, Dialect, Field, Fields, Value};
-use crate::types::{Consistency, RequestContext, SERF_HEALTH};
+use crate::types::{Consistency, RequestContext, SERF_HEALTH, SERVERS_SERVICE};
 
 /// The lock-delay of a session that names none.
 const LOCK_DELAY: Duration = Duration::from_secs(15);
@@ -104,7 +105,8 @@ fn read_session(octets: &[u8]) -> Result<SessionBody, ApiError> {
 ///
 /// The session ends with its node, when one of its checks turns critical or goes, or twice its `TTL` after
 /// its last renewal. By default it has this agent's node, the check `serfHealth`, no `TTL`, a `LockDelay` of
-/// 15 s and the `Behavior` `release`. `"Checks": []` leaves out the check.
+/// 15 s and the `Behavior` `release`. `"Checks": []` leaves out the check. In another datacenter, its node is
+/// a healthy server there.
 ///
 /// Body: `SessionBody`.
 /// Answer: `object`.
@@ -118,10 +120,33 @@ async fn create(
     Octets(body): Octets,
 ) -> Result<Json<serde_json::Value>, ApiError> {
     let SessionBody { node, mut session } = read_session(&body)?;
-    session.node = node.unwrap_or_else(|| app.local.node_name().to_string().into());
+    session.node = match node {
+        Some(node) => node,
+        None if app.api.is_foreign(&context) => healthy_server(&app, &context).await?.into(),
+        None => app.local.node_name().to_string().into(),
+    };
     let verb = "create".into();
     let method = Apply::new(ApplyRequest { verb, session })?;
     Ok(Json(json!({"ID": app.api.write(&context, method).await?})))
+}
+
+/// Names a healthy server of another datacenter, which does not know this agent's node.
+async fn healthy_server(app: &Shared, context: &RequestContext) -> Result<String, ApiError> {
+    let request = ServiceRequest {
+        service_name: SERVERS_SERVICE.into(),
+        health_filter: HealthFilter::Passing as i64,
+        ..ServiceRequest::default()
+    };
+    let context = RequestContext {
+        index: None,
+        ..context.clone()
+    };
+    let answer = app.api.read::<ServiceNodes>(&context, &request).await?;
+    let node = answer.encode(&app.turns, |mut rows| {
+        rows.find_map(|row| Some(row.node?.node.into()))
+    });
+    node.await?
+        .ok_or_else(|| ApiError::internal("the datacenter has no healthy server").retry())
 }
 
 /// `PUT /v1/session/destroy/:id?dc`: Ends a session, and frees its locks after their lock-delay.

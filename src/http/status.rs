@@ -14,19 +14,18 @@ use super::routes::Routes;
 /// Adds the paths of this group.
 pub(crate) fn routes(routes: Routes) -> Routes {
     routes
-        // `GET /v1/status/leader`: Gives the address of the leader, or an empty string.
+        // `GET /v1/status/leader?dc`: Gives the address of the leader, or an empty string.
         // Answer: string.
-        .read("/v1/status/leader", local::<Leader>)
-        // `GET /v1/status/peers`: Lists the addresses of the servers.
+        .read("/v1/status/leader", at_server::<Leader>)
+        // `GET /v1/status/peers?dc`: Lists the addresses of the servers.
         // Answer: list of string.
-        .read("/v1/status/peers", local::<Peers>)
+        .read("/v1/status/peers", at_server::<Peers>)
 }
 
-/// Serves a lookup, but refuses it for another datacenter.
-async fn local<M: Lookup>(
+/// Serves a lookup at a server of the datacenter that the request names.
+async fn at_server<M: Lookup>(
     State(app): State<Shared>,
     context: RequestContext,
 ) -> Result<Json<M::Reply>, ApiError> {
-    app.api.require_local(&context)?;
-    Ok(Json(app.api.look_up::<M>(context.token).await?))
+    Ok(Json(app.api.look_up::<M>(&context).await?))
 }

@@ -31,7 +31,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 pub use self::dial::dial;
 pub use self::listener::{Config, Handlers, Listener, StartError};
 pub use self::pool::{CallError, Pool, PoolConfig};
-pub use self::rotation::{Caller, CallerError, Rotation};
+pub use self::rotation::{Blame, Caller, CallerError, Rotation};
 pub(crate) use self::shares::{Reservation, Share, Shares};
 
 /// First octets of a connection, which select its protocol.

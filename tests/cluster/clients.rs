@@ -52,9 +52,10 @@ async fn clients_answer_what_servers_have_and_go_on_without_them() {
     within(async || two.put(pass, &json!({})).await.is_ok()).await;
     let warn = "/v1/agent/check/warn/service:web?note=slow";
     within(async || one.put(warn, &json!({})).await.is_ok()).await;
+    within(async || two.voters().await.len() == 3).await;
     // What only servers know, it says whom to ask for.
-    let servers = two.get("/v1/operator/raft/configuration").await;
-    let text = servers.unwrap_err().to_string();
+    let digest = two.get("/v1/operator/catalog/digest").await;
+    let text = digest.unwrap_err().to_string();
     assert!(text.contains("ask a server, such as s1 (127."), "{text}");
     let both = [one.ip, two.ip];
     cluster.all_answer("web", &both).await;

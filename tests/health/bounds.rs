@@ -35,6 +35,7 @@ impl Node {
             address: SocketAddr::from(([127, 0, 0, 1], 8300)),
             wait_default: Duration::from_secs(300),
             wait_max: Duration::from_secs(600),
+            translate_wan_addrs: false,
             limits: herald::api::Limits::default(),
         };
         let (id, name) = (NodeId::random(), "n1".parse().unwrap());

@@ -129,6 +129,7 @@ impl Parts {
             address: SocketAddr::from(([127, 0, 0, 1], 8300)),
             wait_default: Duration::from_secs(300),
             wait_max: Duration::from_secs(600),
+            translate_wan_addrs: false,
             limits: herald::api::Limits::default(),
         };
         let description = Description {

@@ -1,6 +1,7 @@
-//! Forwards the calls of a client agent to its servers. A read keeps its selectors.
+//! Forwards calls: from a client agent to its servers, and from a server to another datacenter. A read
+//! keeps its selectors.
 //!
-//! Owns when a call is repeated. `excerpt` and `picture` make fragments of the catalog from answers, for
+//! Owns when a call is repeated; `servers` has the connections. `excerpt` and `picture` make fragments of the catalog from answers, for
 //! the agent's own parts and for DNS.
 //!
 //! **Invariant**: a read is repeated at another server when its connection breaks, a write only
@@ -11,110 +12,60 @@
 
 mod excerpt;
 mod picture;
+mod servers;
 #[cfg(test)]
 mod tests;
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use arc_swap::ArcSwapOption;
-use tokio::time::Instant;
+use futures_util::future::{Either, select};
 
 pub use self::excerpt::Excerpt;
+use self::servers::Reach;
+pub use self::servers::Servers;
+use super::error::is_lost_hop;
 use super::wire::{Header, WriteHeader, with_header};
 use super::{Config, MethodError};
 use crate::clock;
-use crate::metrics::Metrics;
-use crate::rpc::{CallError, Caller, CallerError, Pool, PoolConfig, Rotation};
-use crate::task::Tasks;
-use crate::types::{Index, RequestContext};
+use crate::rpc::{CallError, Caller, CallerError};
+use crate::types::{Datacenter, Index, RequestContext};
 
 /// Longest time for a call that does not block, the wait for a leader included.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Reads that keep views current, at a time.
-const FOLLOWS_MAX: usize = 1_024;
-
-/// The servers that an agent calls. Clones lead to the same servers.
-#[derive(Clone, Debug)]
-pub struct Servers {
-    rotation: Arc<Rotation>,
-    /// For calls that are answered at once.
-    calls: Caller,
-    /// For reads that wait: they take their places for long.
-    waits: Caller,
-    /// For the reads that keep views current: there may be very many of them, and they must not keep
-    /// those of clients waiting.
-    follows: Caller,
-    /// From when on heartbeats are sent; `None` where the servers take none.
-    heartbeats_from: Arc<ArcSwapOption<Instant>>,
-    has_consul: Arc<AtomicBool>,
-}
-
-impl Servers {
-    /// Starts without servers: see [`Servers::set`].
-    pub fn new(config: &PoolConfig, metrics: &Metrics, tasks: &Tasks) -> Self {
-        let rotation = Arc::new(Rotation::default());
-        // One mux with each server for all: servers bound the connections of an address.
-        let pool = Pool::new(config.clone(), metrics, tasks);
-        let caller = |streams_max| {
-            let pool = pool.with_places(streams_max);
-            Caller::new(pool, Arc::clone(&rotation))
-        };
-        Self {
-            calls: caller(config.streams_max),
-            waits: caller(config.streams_max),
-            follows: caller(FOLLOWS_MAX),
-            heartbeats_from: Arc::default(),
-            has_consul: Arc::default(),
-            rotation,
-        }
-    }
-
-    /// Sets the living and the failed servers, as gossip knows them. A call that waits for one
-    /// of the failed ones ends.
-    pub fn set(&self, servers: &[SocketAddr], failed: &[SocketAddr]) {
-        self.rotation.set(servers);
-        for server in failed {
-            self.calls.give_up(*server);
-        }
-    }
-
-    /// Sets whether a server of Consul is among them. Default: none is.
-    pub fn set_consul(&self, has_consul: bool) {
-        self.has_consul.store(has_consul, Ordering::Relaxed);
-        self.heartbeats_from
-            .store((!has_consul).then(|| clock::now().into()));
-    }
-
-    /// Number of servers.
-    pub fn len(&self) -> usize {
-        self.rotation.len()
-    }
-
-    /// Whether there are none.
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0
-    }
-
-    /// Returns to the preferred server every few minutes, so that agents stay spread over servers.
-    pub fn keep_spread(&self, tasks: &Tasks) {
-        self.calls.keep_spread(tasks);
-    }
-}
+/// Longest time for a read in another datacenter, besides the wait of a long poll.
+const WAN_READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time after which such a read also goes to a second server, unless it is a long poll.
+const HEDGE: Duration = Duration::from_secs(1);
+/// Pause before a read is repeated that a server of Consul could not pass on to its leader.
+const LOST_LEADER_PAUSE: Duration = Duration::from_millis(250);
 
 /// The servers with what this agent knows of itself.
 #[derive(Clone, Debug)]
 pub(super) struct Remote {
-    servers: Servers,
+    pub(super) servers: Servers,
     config: Arc<Config>,
+    /// The other datacenter that views read from.
+    viewed: Option<Datacenter>,
 }
 
 impl Remote {
     pub(super) fn new(servers: Servers, config: Arc<Config>) -> Self {
-        Self { servers, config }
+        Self {
+            servers,
+            config,
+            viewed: None,
+        }
+    }
+
+    /// Makes it the source of the views of another datacenter.
+    pub(super) fn viewing(self, datacenter: Datacenter) -> Self {
+        Self {
+            viewed: Some(datacenter),
+            ..self
+        }
     }
 
     /// Number of servers that can be asked.
@@ -129,7 +80,7 @@ impl Remote {
 
     /// Whether the servers may be Consul's.
     pub(super) fn asks_consul(&self) -> bool {
-        self.servers.has_consul.load(Ordering::Relaxed)
+        self.servers.has_consul()
     }
 
     /// Forwards a read, which is a long poll if the context has an index.
@@ -163,7 +114,7 @@ impl Remote {
         );
         let (request, deadline) = (
             with_header(request, &header)?,
-            clock::now() + timeout(context),
+            clock::now() + timeout(context, CALL_TIMEOUT),
         );
         let answer = self
             .servers
@@ -181,13 +132,14 @@ impl Remote {
         method: &str,
         request: &[u8],
     ) -> Result<Vec<u8>, MethodError> {
-        let header = WriteHeader::new(context, self.config.datacenter_of(context));
+        let mut header = WriteHeader::new(context, self.config.datacenter_of(context));
+        header.has_crossed = self.servers.reach == Reach::Wan;
         let request = with_header(request, &header)?;
-        let deadline = clock::now() + timeout(context);
+        let deadline = clock::now() + timeout(context, CALL_TIMEOUT);
         Ok(self.servers.calls.call(method, &request, deadline).await?)
     }
 
-    /// Sends a read, and again to the next server whenever its connection breaks.
+    /// Sends a read. In another datacenter, a second server gets it too if the first one is slow.
     async fn ask(
         &self,
         caller: &Caller,
@@ -196,23 +148,70 @@ impl Remote {
         method: &str,
         request: &[u8],
     ) -> Result<Vec<u8>, MethodError> {
+        let rotation = &self.servers.rotation;
+        let ask = |limit| self.ask_in_turn(caller, context, (wait, limit), method, request);
+        if self.servers.reach != Reach::Wan {
+            return ask(timeout(context, CALL_TIMEOUT)).await;
+        }
+        let limit = timeout(context, WAN_READ_TIMEOUT);
+        let Some(server) = rotation
+            .first()
+            .filter(|_| wait.is_zero() && rotation.len() > 1)
+        else {
+            return Box::pin(ask(limit)).await;
+        };
+        let (mut first, patience) = (Box::pin(ask(limit)), HEDGE.min(limit / 2));
+        if let Ok(answer) = tokio::time::timeout(patience, &mut first).await {
+            return answer;
+        }
+        rotation.failed(server);
+        let second = Box::pin(ask(limit.saturating_sub(patience)));
+        match select(first, second).await {
+            Either::Left((Ok(answer), _)) | Either::Right((Ok(answer), _)) => Ok(answer),
+            Either::Left((Err(error), other)) | Either::Right((Err(error), other)) => {
+                other.await.or(Err(error))
+            }
+        }
+    }
+
+    /// Sends a read, and again to the next server whenever its connection breaks.
+    async fn ask_in_turn(
+        &self,
+        caller: &Caller,
+        context: &RequestContext,
+        (wait, limit): (Duration, Duration),
+        method: &str,
+        request: &[u8],
+    ) -> Result<Vec<u8>, MethodError> {
         let until = clock::now() + wait;
         // Servers add up to a sixteenth of jitter.
-        let deadline = until + wait / 16 + timeout(context);
+        let deadline = until + wait / 16 + limit;
         let request = || {
             // Each server in turn gets what is left of the wait.
             let left = until.saturating_duration_since(clock::now());
-            let header = Header::new(context, self.config.datacenter_of(context), left);
+            let mut header = Header::new(context, self.config.datacenter_of(context), left);
+            header.shared.has_crossed = self.servers.reach == Reach::Wan;
             Cow::Owned(with_header(request, &header).expect("requests of reads are shallow maps"))
         };
-        let mut others = self.servers.len();
+        let (mut others, mut patience) = (self.servers.len(), limit);
         loop {
+            let asked = self.servers.rotation.first();
             match caller.call_anew(method, &request, deadline).await {
                 Err(CallerError::Call(CallError::Broken(error)))
                     if others > 0 && clock::now() < deadline =>
                 {
                     tracing::debug!("{method} is asked again: {error}");
                     others -= 1;
+                }
+                Err(CallerError::Call(CallError::Remote(text)))
+                    if self.servers.reach == Reach::Wan
+                        && is_lost_hop(&text)
+                        && !patience.is_zero()
+                        && clock::now() + LOST_LEADER_PAUSE < deadline =>
+                {
+                    asked.inspect(|server| self.servers.rotation.failed(*server));
+                    patience = patience.saturating_sub(LOST_LEADER_PAUSE);
+                    tokio::time::sleep(LOST_LEADER_PAUSE).await;
                 }
                 answer => return Ok(answer?),
             }
@@ -221,6 +220,6 @@ impl Remote {
 }
 
 /// Longest time for an answer, besides the wait of a long poll.
-fn timeout(context: &RequestContext) -> Duration {
-    context.deadline.unwrap_or(CALL_TIMEOUT).min(CALL_TIMEOUT)
+fn timeout(context: &RequestContext, most: Duration) -> Duration {
+    context.deadline.unwrap_or(most).min(most)
 }

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::Remote;
+use super::{Reach, Remote};
 use crate::api::methods::{catalog, health, internal};
 use crate::api::views::{
     CONTACT_MAX, Content, Picture, PictureFuture, ReadOptions, Source, ViewKey,
@@ -41,7 +41,8 @@ impl Source for Remote {
     }
 
     fn take_moved(&self) -> bool {
-        self.servers.rotation.take_moved()
+        // The views of the own datacenter take it.
+        self.servers.reach != Reach::Relayed && self.servers.rotation.take_moved()
     }
 
     fn heartbeat(
@@ -127,6 +128,7 @@ impl Remote {
         how: &ReadOptions,
     ) -> Result<(Catalog, Picture), MethodError> {
         let context = RequestContext {
+            datacenter: self.viewed.clone(),
             consistency: how.consistency,
             index: Some(how.index),
             deadline: Some(how.limit),
@@ -138,7 +140,7 @@ impl Remote {
             (&self.servers.calls, Duration::ZERO)
         };
         let octets = self.ask(caller, &context, wait, method, request).await?;
-        let mut fragment = Fragment::default();
+        let mut fragment = Fragment::translating(self.config.translates(&context));
         let picture = empty_picture(read_answer(&octets, rows, &mut fragment)?);
         Ok((fragment.finish(picture.index), picture))
     }

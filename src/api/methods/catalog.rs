@@ -23,6 +23,7 @@ pub(crate) struct ListDatacenters;
 
 impl Lookup for ListDatacenters {
     const METHOD: &'static str = "Catalog.ListDatacenters";
+    const HAS_DATACENTER: bool = false;
     type Reply = Vec<String>;
 
     fn answer(server: &Server) -> Self::Reply {

@@ -34,16 +34,15 @@ pub(super) struct Fixture {
 
 impl Fixture {
     pub(super) async fn new() -> Self {
+        Self::of_datacenter("dc1").await
+    }
+
+    /// The same server under the name of another datacenter.
+    pub(super) async fn of_datacenter(datacenter: &str) -> Self {
         let (writer, reader) = open_server();
         let (metrics, tasks) = (Metrics::new(), Tasks::new());
         let proposer = raft::alone_at(SERVER.parse().unwrap(), writer, &metrics, &tasks).await;
-        let config = Config {
-            datacenter: "dc1".parse().unwrap(),
-            address: SERVER.parse().unwrap(),
-            wait_default: Duration::from_secs(300),
-            wait_max: Duration::from_secs(600),
-            limits: crate::api::Limits::default(),
-        };
+        let config = Config::new(datacenter.parse().unwrap(), SERVER.parse().unwrap());
         let membership = Membership {
             lan: pool(Scope::Lan, "rsrv", Ipv4Addr::LOCALHOST, &tasks),
             wan: Some(pool(Scope::Wan, "rsrv.dc1", Ipv4Addr::LOCALHOST, &tasks)),

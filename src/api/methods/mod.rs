@@ -6,6 +6,7 @@ mod absent;
 pub(crate) mod catalog;
 pub(crate) mod console;
 pub(crate) mod coordinate;
+pub(crate) mod failover;
 #[cfg(test)]
 mod fixture;
 pub(crate) mod health;
@@ -14,6 +15,7 @@ pub(crate) mod kv;
 pub(crate) mod query;
 mod redact;
 pub(crate) mod register;
+mod secondary;
 mod select;
 pub(crate) mod session;
 pub(crate) mod status;
@@ -21,7 +23,7 @@ pub(crate) mod txn;
 
 use super::Api;
 use super::rpc::{Method, Methods, lookup, read, write};
-use super::wire::HEARTBEAT;
+use super::wire::{HEARTBEAT, KEYRING_OPERATION};
 use crate::gossip::pool::Pool;
 use crate::metrics::Metrics;
 use crate::rpc::{BoxFuture, Call, CallResult, Service};
@@ -60,6 +62,8 @@ const METHODS: &[Method] = &[
     read::<session::OfNode>(),
     write::<txn::Apply>(),
     write::<txn::ReadOnly>(),
+    read::<failover::List>(),
+    write::<internal::EventFire>(),
     read::<internal::NodeInfo>(),
     read::<internal::NodeDump>(),
     read::<internal::ServiceDump>(),
@@ -75,6 +79,10 @@ const METHODS: &[Method] = &[
     (query::EXECUTE, |methods, call| {
         Box::pin(query::serve_execute(methods, call))
     }),
+    (query::EXECUTE_REMOTE, |methods, call| {
+        Box::pin(query::serve_execute_remote(methods, call))
+    }),
+    lookup::<status::Configuration>(),
     lookup::<status::Ping>(),
     lookup::<status::Leader>(),
     lookup::<status::Peers>(),
@@ -84,10 +92,7 @@ const METHODS: &[Method] = &[
     (HEARTBEAT, |methods, call| {
         Box::pin(status::heartbeat(methods, call))
     }),
-    ("Internal.EventFire", |methods, call| {
-        Box::pin(internal::event_fire(methods, call))
-    }),
-    ("Internal.KeyringOperation", |methods, call| {
+    (KEYRING_OPERATION, |methods, call| {
         Box::pin(internal::keyring_operation(methods, call))
     }),
 ];
@@ -102,7 +107,10 @@ impl Service for Methods {
     fn call<'a>(&'a self, call: Call<'a>) -> BoxFuture<'a, CallResult> {
         match METHODS.iter().find(|(name, _)| *name == call.method) {
             Some((_, serve)) => serve(self, call),
-            None => Box::pin(async move { absent::answer(call.method, METHODS) }),
+            None => Box::pin(async move {
+                let answer = secondary::answer(self, call).await;
+                answer.unwrap_or_else(|| absent::answer(call.method, METHODS))
+            }),
         }
     }
 

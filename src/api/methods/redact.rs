@@ -1,15 +1,20 @@
-//! Says which rows of the catalog a caller may read.
+//! Says which rows of the catalog a caller may read, and which addresses other datacenters see.
 
 use crate::api::method::Row;
 use crate::api::wire::{
     CheckServiceNode, HealthCheck, Map, Named, Node, NodeInfo, NodeService, NodeServiceList,
-    NodeServices, ServiceNode, Text,
+    NodeServices, ServiceAddress, ServiceNode, Text,
 };
 use crate::api::{Grants, Resource};
+use crate::types::wan_tag;
 
 impl Row for Node<'_> {
     fn redact(&mut self, grants: &dyn Grants) -> bool {
         reads_node(grants, &self.node)
+    }
+
+    fn translate(&mut self) {
+        translate_node(&mut self.address, self.tagged_addresses.as_ref());
     }
 }
 
@@ -23,11 +28,25 @@ impl Row for NodeService<'_> {
     fn redact(&mut self, grants: &dyn Grants) -> bool {
         reads_service(grants, &self.service)
     }
+
+    fn translate(&mut self) {
+        translate_service(
+            &mut self.address,
+            &mut self.port,
+            self.tagged_addresses.as_ref(),
+        );
+    }
 }
 
 impl Row for ServiceNode<'_> {
     fn redact(&mut self, grants: &dyn Grants) -> bool {
         reads_node(grants, &self.node) && reads_service(grants, &self.service_name)
+    }
+
+    fn translate(&mut self) {
+        translate_node(&mut self.address, self.tagged_addresses.as_ref());
+        let tagged = self.service_tagged_addresses.as_ref();
+        translate_service(&mut self.service_address, &mut self.service_port, tagged);
     }
 }
 
@@ -41,6 +60,11 @@ impl Row for HealthCheck<'_> {
 impl Row for CheckServiceNode<'_> {
     fn redact(&mut self, grants: &dyn Grants) -> bool {
         self.node.redact(grants) && self.service.redact(grants)
+    }
+
+    fn translate(&mut self) {
+        self.node.translate();
+        self.service.translate();
     }
 }
 
@@ -59,6 +83,13 @@ impl Row for NodeServices<'_> {
         }
         self.node.redact(grants)
     }
+
+    fn translate(&mut self) {
+        self.node.translate();
+        for (_, service) in self.services.iter_mut().flat_map(|map| &mut map.0) {
+            service.translate();
+        }
+    }
 }
 
 impl Row for NodeServiceList<'_> {
@@ -68,6 +99,11 @@ impl Row for NodeServiceList<'_> {
             *self = Self::default();
         }
         self.services.redact(grants)
+    }
+
+    fn translate(&mut self) {
+        self.node.translate();
+        self.services.translate();
     }
 }
 
@@ -81,6 +117,10 @@ impl<T: Row> Row for Option<T> {
     fn redact(&mut self, grants: &dyn Grants) -> bool {
         self.as_mut().is_none_or(|row| row.redact(grants))
     }
+
+    fn translate(&mut self) {
+        self.iter_mut().for_each(T::translate);
+    }
 }
 
 impl<T: Row> Row for Vec<T> {
@@ -88,6 +128,37 @@ impl<T: Row> Row for Vec<T> {
         self.retain_mut(|row| row.redact(grants));
         true
     }
+
+    fn translate(&mut self) {
+        self.iter_mut().for_each(T::translate);
+    }
+}
+
+fn translate_node<'a>(address: &mut Text<'a>, tagged: Option<&Map<'a, Text<'a>>>) {
+    if let Some(wan) = wan_tag(|tag| find(tagged, tag).filter(|it| !it.is_empty())) {
+        address.clone_from(wan);
+    }
+}
+
+fn translate_service<'a>(
+    address: &mut Text<'a>,
+    port: &mut i64,
+    tagged: Option<&Map<'a, ServiceAddress<'a>>>,
+) {
+    let Some(wan) = wan_tag(|tag| find(tagged, tag)) else {
+        return;
+    };
+    if !wan.address.is_empty() {
+        address.clone_from(&wan.address);
+    }
+    if wan.port != 0 {
+        *port = wan.port;
+    }
+}
+
+fn find<'m, T>(map: Option<&'m Map<'_, T>>, key: &str) -> Option<&'m T> {
+    let pair = map?.0.iter().find(|(have, _)| have == key);
+    pair.map(|(_, value)| value)
 }
 
 pub(super) fn reads_node(grants: &dyn Grants, name: &str) -> bool {

@@ -108,8 +108,14 @@ impl Selection {
         };
         let mut rows: Vec<_> = rows.collect();
         rows.sort_by_cached_key(|row| {
-            let distance = round_trip(&node(row).node.name);
-            (distance.is_none(), distance)
+            let name = &node(row).node.name;
+            let distance = round_trip(name);
+            // Coordinates may put another node nearer to a node than itself.
+            (
+                self.near.as_ref() != Some(name),
+                distance.is_none(),
+                distance,
+            )
         });
         Box::new(rows.into_iter())
     }

@@ -2,7 +2,7 @@
 //!
 //! Long, since every event of a view is decided here, where nothing else happens meanwhile.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -15,7 +15,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::budget::Budget;
 use super::follow::Follower;
 use super::held::{HoldError, ViewCatalog};
-use super::missing::NegativeCache;
+use super::missing::{Absent, NegativeCache};
 use super::shared::{REGRESSIONS_MAX, ReadReport, Shared};
 use super::{
     CONTACT_MAX, Config, ContactCallback, Content, MethodError, Picture, Presence, ReadOptions,
@@ -39,9 +39,19 @@ type Reply = oneshot::Sender<Result<Presence, WantError>>;
 #[derive(Debug)]
 pub(super) struct Ask {
     pub(super) wanted: ViewKey,
-    /// Whether memory is not enough.
-    pub(super) fresh: bool,
+    pub(super) demand: Demand,
     pub(super) answer: Reply,
+}
+
+/// What a caller wants of a name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Demand {
+    /// Whether it exists.
+    Known,
+    /// The same from the leader: memory is not enough.
+    Fresh,
+    /// A view of it, whether it exists or not.
+    Watched,
 }
 
 /// Something that exists and is kept current.
@@ -49,7 +59,7 @@ pub(super) struct Ask {
 struct View {
     life: u64,
     index: Index,
-    /// The last answer of a server. Only `consul` is kept before the first, or while it is missing.
+    /// The last answer of a server. Only `consul` is kept before the first.
     presence: Option<Presence>,
     regressions: u8,
     used: Instant,
@@ -89,6 +99,9 @@ pub(super) struct Keeper {
     lives: u64,
     reading: HashMap<(ViewKey, bool), Waiters>,
     missing: NegativeCache,
+    /// Names that keep their view while they are missing. Each has a view, or is being read.
+    watched: HashSet<ViewKey>,
+    absent: Absent,
     budget: Budget,
     shared: Shared,
     told: mpsc::Receiver<ReadReport>,
@@ -157,6 +170,8 @@ impl Keeper {
             lives: 0,
             reading: HashMap::new(),
             missing: NegativeCache::new(config.missing_max, config.missing_time),
+            watched: HashSet::new(),
+            absent: Absent::default(),
             budget: Budget::new(config.first_per_second, config.first_max, now),
             config,
             shared,
@@ -168,6 +183,11 @@ impl Keeper {
             keeper.keep(ViewKey::Service(servers), Index::ZERO, None);
         }
         keeper
+    }
+
+    /// Gives the number of views, and the watched names that are missing.
+    pub(super) fn published(&self) -> (Arc<AtomicUsize>, Absent) {
+        (Arc::clone(&self.shared.views), self.absent.clone())
     }
 
     pub(super) async fn run(mut self, mut asked: mpsc::Receiver<Ask>) {
@@ -190,11 +210,15 @@ impl Keeper {
     }
 
     fn ask(&mut self, ask: Ask) {
-        let now = clock::now();
+        let (now, fresh) = (clock::now(), ask.demand == Demand::Fresh);
+        if ask.demand == Demand::Watched {
+            self.watched.insert(ask.wanted.clone());
+            self.missing.remove(&ask.wanted);
+        }
         let view = self.views.get_mut(&ask.wanted);
         let known = view.and_then(|view| Some((view.presence?, view)));
         let is_first = known.is_none();
-        if !ask.fresh {
+        if !fresh {
             if let Some((presence, view)) = known {
                 view.used = now;
                 return tell(ask.answer, Ok(presence));
@@ -203,18 +227,25 @@ impl Keeper {
                 return tell(ask.answer, Ok(Presence::Missing));
             }
         }
-        let key = (ask.wanted, ask.fresh);
+        let key = (ask.wanted, fresh);
         let has_place = self.has_place(&key.0);
         match self.reading.get_mut(&key) {
-            Some(waiting) if ask.fresh => waiting.next.push(ask.answer),
+            Some(waiting) if fresh => waiting.next.push(ask.answer),
             Some(waiting) => waiting.now.push(ask.answer),
             None if has_place && self.budget.begin(now, is_first) => {
                 self.begin(key, vec![ask.answer]);
             }
             None => {
                 self.counts.refused.inc();
+                self.unwatch_without_view(&key.0);
                 tell(ask.answer, Err(WantError::Busy));
             }
+        }
+    }
+
+    fn unwatch_without_view(&mut self, wanted: &ViewKey) {
+        if !self.views.contains_key(wanted) {
+            self.watched.remove(wanted);
         }
     }
 
@@ -309,6 +340,7 @@ impl Keeper {
         });
         if let Err(error) = &outcome {
             self.counts.failed.inc();
+            self.unwatch_without_view(&key.0);
             tracing::debug!("{} is not known: {error}", key.0);
         }
         for answer in waiting.now {
@@ -348,6 +380,10 @@ impl Keeper {
         }
         let Some(content) = picture.content else {
             self.missing.put(wanted.clone(), now);
+            if self.watched.contains(wanted) && !self.views.contains_key(wanted) {
+                self.make_room(wanted, now)?;
+                self.keep(wanted.clone(), index, None);
+            }
             return self.lose(wanted, index).map(|()| Presence::Missing);
         };
         self.missing.remove(wanted);
@@ -371,14 +407,17 @@ impl Keeper {
             }
             None => self.keep(wanted.clone(), index, Some(Presence::Present)),
         }
+        self.absent.set(wanted, false);
+        self.fit_memory(wanted, now)?;
         Ok(Presence::Present)
     }
 
     /// Something does not exist (any more).
     fn lose(&mut self, wanted: &ViewKey, index: Index) -> Result<(), HoldError> {
-        let pinned = is_pinned(wanted);
+        let is_watched = self.watched.contains(wanted);
         match self.views.get_mut(wanted) {
-            Some(view) if pinned => {
+            Some(view) if is_watched || is_pinned(wanted) => {
+                self.absent.set(wanted, is_watched);
                 view.index = index;
                 (view.presence, view.regressions) = (Some(Presence::Missing), 0);
                 self.let_go(wanted)
@@ -421,6 +460,8 @@ impl Keeper {
 
     /// Ends a view and lets go of what it holds.
     fn remove(&mut self, wanted: &ViewKey) -> Result<(), HoldError> {
+        self.watched.remove(wanted);
+        self.absent.set(wanted, false);
         if self.views.remove(wanted).is_some() {
             self.addresses -= usize::from(matches!(wanted, ViewKey::Address(_)));
         }
@@ -449,17 +490,35 @@ impl Keeper {
         if count < most {
             return Ok(());
         }
-        self.note_used(now);
-        let views = self.views.iter();
-        let views = views.filter(|(it, _)| !is_pinned(it));
-        let views = views.filter(|(it, _)| !is_address || matches!(it, ViewKey::Address(_)));
-        let mut oldest: Vec<_> = views.map(|(it, view)| (view.used, it.clone())).collect();
-        oldest.sort_unstable_by_key(|(used, _)| *used);
+        let oldest = self.oldest_first(now);
+        let oldest = oldest.filter(|it| !is_address || matches!(it, ViewKey::Address(_)));
         let going = (count - most + 1).max(most / EVICTED_SHARE);
-        for (_, wanted) in oldest.into_iter().take(going) {
-            self.remove(&wanted)?;
+        oldest
+            .take(going)
+            .try_for_each(|wanted| self.remove(&wanted))
+    }
+
+    /// Where the views take too much memory, the same ones go, but for the `newest`.
+    fn fit_memory(&mut self, newest: &ViewKey, now: Instant) -> Result<(), HoldError> {
+        let is_full = |keeper: &Self| keeper.reader.catalog().octets() > keeper.config.octets_max;
+        if !is_full(self) {
+            return Ok(());
+        }
+        for wanted in self.oldest_first(now).filter(|it| it != newest) {
+            if is_full(self) {
+                self.remove(&wanted)?;
+            }
         }
         Ok(())
+    }
+
+    /// Lists the views that may go, by the time of their last use.
+    fn oldest_first(&mut self, now: Instant) -> impl Iterator<Item = ViewKey> + use<> {
+        self.note_used(now);
+        let views = self.views.iter().filter(|(it, _)| !is_pinned(it));
+        let mut oldest: Vec<_> = views.map(|(it, view)| (view.used, it.clone())).collect();
+        oldest.sort_unstable_by_key(|(used, _)| *used);
+        oldest.into_iter().map(|(_, wanted)| wanted)
     }
 
     /// Removes unused views, but only while servers can be asked for them again.

@@ -2,11 +2,34 @@
 //! so that no flood of them takes the place of names that do.
 
 use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use tokio::time::Instant;
 
 use super::ViewKey;
+
+/// The names that have a view although they do not exist. DNS workers read it without a lock.
+#[derive(Clone, Debug, Default)]
+pub struct Absent(Arc<ArcSwap<imbl::HashSet<ViewKey>>>);
+
+impl Absent {
+    /// Whether `wanted` is known not to exist, for as long as its view is kept current.
+    pub fn holds(&self, wanted: &ViewKey) -> bool {
+        self.0.load().contains(wanted)
+    }
+
+    /// Only the keeper calls this.
+    pub(super) fn set(&self, wanted: &ViewKey, is_absent: bool) {
+        let all = self.0.load();
+        match (all.contains(wanted), is_absent) {
+            (false, true) => self.0.store(Arc::new(all.update(wanted.clone()))),
+            (true, false) => self.0.store(Arc::new(all.without(wanted))),
+            _ => {}
+        }
+    }
+}
 
 /// The table.
 #[derive(Debug)]

@@ -1,7 +1,8 @@
-//! The views of a client agent: what DNS asks for, read from servers once and kept current, so that
-//! later queries are answered from memory.
+//! The views of a datacenter whose catalog this agent lacks: what DNS asks for, read from servers once
+//! and kept current, so that later queries are answered from memory. `failovers` keeps the list of the
+//! names that fail over.
 //!
-//! Owns the client agent's one catalog `Writer`. The first request for a name causes one stale read,
+//! Owns the one `Writer` of that partial catalog. The first request for a name causes one stale read,
 //! which all callers share. If it exists, it becomes a view: a long poll tells every change
 //! (`follow`), until it is unused for ten minutes. What does not exist is believed for a second, in a
 //! table of its own (`missing`). One task (`keeper`) decides all of this; `held` puts the pictures
@@ -10,10 +11,12 @@
 //!
 //! **Invariant**: a name that is not held is called missing only after a server has said so.
 //! **Invariant**: views are bounded in number. Where there are too many, those that were not used
-//! for the longest time go, whatever they are but `consul`; missing names never push one out.
+//! for the longest time go, whatever they are but `consul`; missing names never push one out,
+//! unless they are watched.
 //! **Invariant**: while no server can be reached, no view goes for want of use.
 
 mod budget;
+mod failovers;
 mod follow;
 mod heartbeat;
 mod held;
@@ -26,6 +29,7 @@ mod tests;
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use smart_default::SmartDefault;
@@ -37,7 +41,9 @@ use crate::store::{Reader, Writer};
 use crate::task::Tasks;
 use crate::types::{NodeName, ServiceName};
 
-use self::keeper::{Ask, Keeper};
+pub use self::failovers::Failovers;
+use self::keeper::{Ask, Demand, Keeper};
+pub use self::missing::Absent;
 pub(super) use self::shared::READ_GAP;
 pub(super) use self::source::{CONTACT_MAX, Content, Picture, PictureFuture, ReadOptions, Source};
 
@@ -87,7 +93,10 @@ pub(super) struct Config {
     /// Views in all.
     #[default(8_192)]
     views_max: usize,
-    /// Of those, addresses: servers have no index by which they find one, and none tells changes.
+    /// Octets of memory that they may take together; the newest view stays whatever its size.
+    #[default(u64::MAX)]
+    octets_max: u64,
+    /// Of the views, addresses: servers have no index by which they find one, and none tells changes.
     #[default(256)]
     addresses_max: usize,
     /// Time after which an unused view is removed.
@@ -124,6 +133,23 @@ pub(super) struct Config {
     pace: shared::Pace,
 }
 
+impl Config {
+    /// Gives the bounds for another datacenter. Its failures come and go without a word from gossip.
+    pub(super) fn foreign() -> Self {
+        let pace = shared::Pace {
+            beat_retry_max: Duration::from_secs(1),
+            retry_max: Duration::from_secs(5),
+            ..shared::Pace::default()
+        };
+        Self {
+            views_max: pace.reads_max,
+            octets_max: 64 << 20,
+            pace,
+            ..Self::default()
+        }
+    }
+}
+
 /// Is told how old what a server answered from is.
 type ContactCallback = Arc<dyn Fn(Duration) + Send + Sync>;
 
@@ -141,6 +167,8 @@ pub(super) struct Start {
 pub struct Views {
     asks: mpsc::Sender<Ask>,
     woken: watch::Sender<()>,
+    count: Arc<AtomicUsize>,
+    absent: Absent,
 }
 
 impl Views {
@@ -149,8 +177,24 @@ impl Views {
         let (asks, asked) = mpsc::channel(config.asks_max);
         let (woken, _) = watch::channel(());
         let keeper = Keeper::new(config, start, woken.clone(), metrics, tasks);
+        let (count, absent) = keeper.published();
         tasks.spawn(keeper.run(asked));
-        Self { asks, woken }
+        Self {
+            asks,
+            woken,
+            count,
+            absent,
+        }
+    }
+
+    /// Counts the views, that of `consul` included.
+    pub fn count(&self) -> usize {
+        self.count.load(Ordering::Relaxed)
+    }
+
+    /// Gives the watched names that do not exist.
+    pub fn absent(&self) -> &Absent {
+        &self.absent
     }
 
     /// Waits until it is known whether something exists; if it does, it is in the catalog then.
@@ -158,7 +202,15 @@ impl Views {
     /// # Errors
     /// [`WantError`].
     pub async fn want(&self, wanted: ViewKey) -> Result<Presence, WantError> {
-        self.ask(wanted, false).await
+        self.ask(wanted, Demand::Known).await
+    }
+
+    /// Does the same, and keeps a view also while the name does not exist: see [`Views::absent`].
+    ///
+    /// # Errors
+    /// [`WantError`].
+    pub async fn watch(&self, wanted: ViewKey) -> Result<Presence, WantError> {
+        self.ask(wanted, Demand::Watched).await
     }
 
     /// Asks the leader whether something exists, by a read that begins after this call.
@@ -166,7 +218,7 @@ impl Views {
     /// # Errors
     /// [`WantError`].
     pub async fn want_fresh(&self, wanted: ViewKey) -> Result<Presence, WantError> {
-        self.ask(wanted, true).await
+        self.ask(wanted, Demand::Fresh).await
     }
 
     /// There are other servers to ask: what failed is tried again soon.
@@ -174,11 +226,11 @@ impl Views {
         self.woken.send_replace(());
     }
 
-    async fn ask(&self, wanted: ViewKey, fresh: bool) -> Result<Presence, WantError> {
+    async fn ask(&self, wanted: ViewKey, demand: Demand) -> Result<Presence, WantError> {
         let (answer, answered) = oneshot::channel();
         let ask = Ask {
             wanted,
-            fresh,
+            demand,
             answer,
         };
         self.asks.try_send(ask).map_err(|error| match error {

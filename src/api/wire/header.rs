@@ -25,6 +25,8 @@ record! {
     WriteHeader<'a> {
         "Datacenter" datacenter: Text<'a>,
         "Token" token: Text<'a>,
+        // Set by a server of herald that calls another datacenter.
+        "CrossedWAN" has_crossed: bool [later],
     }
 }
 
@@ -34,6 +36,7 @@ impl<'a> WriteHeader<'a> {
         Self {
             datacenter: datacenter.as_str().into(),
             token: context.token.as_deref().unwrap_or_default().into(),
+            has_crossed: false,
         }
     }
 }

@@ -2,6 +2,9 @@
 
 use super::{Map, QueryMeta, QueryOptions, Text, record};
 
+/// Name of the method that lists and changes gossip keys.
+pub(crate) const KEYRING_OPERATION: &str = "Internal.KeyringOperation";
+
 record! {
     /// Sends an event to all agents.
     EventFireRequest<'a> {

@@ -85,8 +85,15 @@ fn list_peers(arguments: &[String]) -> Result<(), Exit> {
     if configuration.servers.is_empty() {
         return Err(anyhow!("Error getting the servers: this server is in no cluster yet").into());
     }
-    // The leader and the voters are listed even if this read fails.
-    let members: Vec<Member> = block_on(client.get("/v1/agent/members"))?.unwrap_or_default();
+    // The leader and the voters are listed even if this read fails. Only the WAN pool has the servers of
+    // all datacenters.
+    let pool = if options.read.datacenter.is_some() {
+        "?wan=1"
+    } else {
+        ""
+    };
+    let members = block_on(client.get(&format!("/v1/agent/members{pool}")))?;
+    let members: Vec<Member> = members.unwrap_or_default();
     print(&table(&rows(configuration, &members)));
     Ok(())
 }

@@ -479,10 +479,7 @@ fn what_is_switched_off_and_what_herald_does_anyway_is_taken() {
         let config = config.unwrap_or_else(|complaint| panic!("{text}: {complaint}"));
         assert_eq!(config.warnings, [""; 0], "{text}");
     }
-    assert_eq!(
-        complaint("{\n\"primary_datacenter\": \"dc2\"}"),
-        "c.json:2: primary_datacenter: is not supported yet, unless it is the agent's own, dc1"
-    );
+    read(r#"{"primary_datacenter": "dc2"}"#).unwrap();
     let old = r#"{"experiments": ["v1dns"], "acl_enforce_version_8": true}"#;
     let warnings = read(old).unwrap().warnings;
     assert_eq!(warnings.len(), 2);

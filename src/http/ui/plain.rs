@@ -50,7 +50,7 @@ pub(super) async fn page(
         consistency: Consistency::Stale,
         ..RequestContext::default()
     };
-    let leader = app.api.look_up::<Leader>(context.token.clone()).await?;
+    let leader = app.api.look_up::<Leader>(&context).await?;
     let page = Page {
         state: app.api.excerpt(&context, Excerpt::All).await?,
         root: "../".repeat(uri.path().matches('/').count() - 1),

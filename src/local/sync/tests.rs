@@ -42,6 +42,7 @@ async fn start(interval: Duration, before: Vec<Operation>) -> Agent {
         address: ([127, 0, 0, 1], 8300).into(),
         wait_default: NEVER,
         wait_max: NEVER,
+        translate_wan_addrs: false,
         limits: crate::api::Limits::default(),
     };
     let api = Api::new(api, reader.clone(), proposer.clone());
@@ -415,6 +416,7 @@ async fn a_registration_stands_though_nobody_takes_writes() {
         address: ([127, 0, 0, 1], 8300).into(),
         wait_default: NEVER,
         wait_max: NEVER,
+        translate_wan_addrs: false,
         limits: crate::api::Limits::default(),
     };
     let config = Config {
@@ -459,6 +461,7 @@ async fn a_client_agent_without_servers_keeps_its_own_services() {
         address: ([127, 0, 0, 1], 8300).into(),
         wait_default: NEVER,
         wait_max: NEVER,
+        translate_wan_addrs: false,
         limits: crate::api::Limits::default(),
     });
     let config = Config {
@@ -499,6 +502,7 @@ async fn a_server_that_joins_is_told_at_once_what_failed_for_want_of_one() {
         address: ([127, 0, 0, 1], 8300).into(),
         wait_default: NEVER,
         wait_max: NEVER,
+        translate_wan_addrs: false,
         limits: crate::api::Limits::default(),
     });
     let config = Config {

@@ -64,6 +64,8 @@ pub struct PoolConfig {
     pub tls: Option<Tls>,
     /// Address that connections come from (`bind_addr`); `None`, the default, leaves it to the system.
     pub source: Option<IpAddr>,
+    /// When a silent server is pinged, and when it is given up.
+    pub mux: Settings,
 }
 
 /// Why a call has no result. The texts are those that clients of the reference know.
@@ -157,6 +159,11 @@ impl Pool {
                 servers: Mutex::default(),
             }),
         }
+    }
+
+    /// Gives [`PoolConfig::streams_max`].
+    pub fn streams_max(&self) -> usize {
+        self.inner.config.streams_max
     }
 
     /// Shares the muxes, with `streams_max` further places at each server: calls that take these
@@ -327,7 +334,7 @@ impl Inner {
         let connection = dialled.unwrap_or_else(|_| Err(dial::late(server)))?;
         let settings = Settings {
             streams_max: 0,
-            ..Settings::default()
+            ..self.config.mux.clone()
         };
         Ok(Opener::start(connection, settings, &self.tasks))
     }

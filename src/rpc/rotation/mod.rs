@@ -65,6 +65,14 @@ impl Rotation {
         }
     }
 
+    /// Puts `servers` behind all others.
+    pub fn put_last(&self, servers: &[SocketAddr]) {
+        let order = &mut *self.lock();
+        for list in [&mut order.current, &mut order.preferred] {
+            list.sort_by_key(|server| servers.contains(server));
+        }
+    }
+
     /// The one to call.
     pub fn first(&self) -> Option<SocketAddr> {
         self.lock().current.first().copied()
@@ -127,17 +135,43 @@ pub enum CallerError {
     Call(#[from] CallError),
 }
 
+/// The failures after which the next server is called first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Blame {
+    /// All of them.
+    Any,
+    /// All but refusals: another server would refuse the same.
+    NoRefusal,
+    /// Those of the connection: the server only passes the call on.
+    Connection,
+}
+
+impl Blame {
+    fn covers(self, error: &CallError) -> bool {
+        match error {
+            CallError::Connect { .. } | CallError::Broken(_) => true,
+            CallError::Remote(text) if !text.contains(NO_LEADER) => self == Self::Any,
+            CallError::Remote(_) | CallError::Deadline(_) => self != Self::Connection,
+        }
+    }
+}
+
 /// Calls whichever server is first, and waits for a leader. Clones share the order.
 #[derive(Clone, Debug)]
 pub struct Caller {
     pool: Pool,
     rotation: Arc<Rotation>,
+    blame: Blame,
 }
 
 impl Caller {
     /// Calls through `pool`.
-    pub fn new(pool: Pool, rotation: Arc<Rotation>) -> Self {
-        Self { pool, rotation }
+    pub fn new(pool: Pool, rotation: Arc<Rotation>, blame: Blame) -> Self {
+        Self {
+            pool,
+            rotation,
+            blame,
+        }
     }
 
     /// Returns to the preferred order every two to three minutes, and moves on again if that server
@@ -198,7 +232,9 @@ impl Caller {
                 Ok(result) => return Ok(result),
                 Err(error) => error,
             };
-            self.rotation.failed(server);
+            if self.blame.covers(&error) {
+                self.rotation.failed(server);
+            }
             let now = clock::now();
             match &error {
                 CallError::Remote(text) if text.contains(NO_LEADER) => {

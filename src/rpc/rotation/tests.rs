@@ -42,7 +42,7 @@ impl Watched {
             preferred: servers.to_vec(),
         };
         Self {
-            caller: Caller::new(pool, rotation),
+            caller: Caller::new(pool, rotation, Blame::Any),
             metrics,
             tasks,
         }

@@ -22,6 +22,7 @@ use super::error::{TlsError, in_plain_words};
 use super::spellings::{path, setting, verify_incoming};
 use super::trust::Trust;
 use crate::document::keys;
+use crate::types::Datacenter;
 
 keys! {
     /// The TLS settings of port 8300.
@@ -129,6 +130,19 @@ impl Tls {
             server_name: name,
             checks_servers: config.verify_incoming && config.verify_server_hostname,
         })
+    }
+
+    /// Gives the same for calls to the servers of another datacenter, whose certificates name that one.
+    #[must_use]
+    pub fn for_datacenter(&self, datacenter: &Datacenter) -> Self {
+        let own = self.server_name.to_str();
+        let domain = own.splitn(3, '.').nth(2).unwrap_or_default();
+        // Where that is no name of DNS, only a certificate of this datacenter is taken.
+        let name = ServerName::try_from(format!("server.{datacenter}.{domain}"));
+        Self {
+            server_name: name.unwrap_or_else(|_| self.server_name.clone()),
+            ..self.clone()
+        }
     }
 
     /// Takes TLS in on a connection.

@@ -38,7 +38,12 @@ async fn what_is_not_served_is_an_error_at_once() {
         ("GET", "config/service-defaults", &none, "ConfigEntry.List"),
         ("GET", "connect/intentions", &none, "Intention.List"),
         ("GET", "discovery-chain/web", &none, "DiscoveryChain.Get"),
-        ("GET", "operator/raft/configuration", &none, "Operator."),
+        (
+            "GET",
+            "operator/autopilot/configuration",
+            &none,
+            "Operator.",
+        ),
     ] {
         let path = format!("/v1/{path}");
         let reply = ask(&pair, method, &path, body).await;

@@ -22,6 +22,7 @@ fn shown<M: Read>(health: HealthFilter, answer: &[u8]) -> Result<Vec<Value>, Dec
         source: RowSource::Forwarded(answer.to_vec()),
         datacenter: "dc1".parse().unwrap(),
         grants: Arc::new(AllowAll),
+        translates: false,
     };
     answer.encode_now(|rows| rows.map(|row| serde_json::json!(row)).collect())
 }

@@ -9,7 +9,9 @@ use super::*;
 use crate::api::wire::{
     CheckServiceNodesReply, Decode as _, QueryMeta, ServiceRequest, decode, encode,
 };
-use crate::rpc::{self, BoxFuture, Call, CallResult, Handlers, Listener, Service};
+use crate::metrics::Metrics;
+use crate::rpc::{self, BoxFuture, Call, CallResult, Handlers, Listener, PoolConfig, Service};
+use crate::task::Tasks;
 
 const WAIT: Duration = Duration::from_secs(60);
 
@@ -89,11 +91,12 @@ async fn the_next_server_is_asked_to_wait_for_what_is_left() {
     let servers = Servers::new(&PoolConfig::default(), &Metrics::new(), &tasks);
     servers.set(&[first.address], &[]);
     let config = Config {
-        datacenter: "dc1".parse().unwrap(),
-        address: SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1),
         wait_default: WAIT,
         wait_max: WAIT,
-        limits: crate::api::Limits::default(),
+        ..Config::new(
+            "dc1".parse().unwrap(),
+            SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1),
+        )
     };
     let remote = Remote::new(servers.clone(), Arc::new(config));
     let context = RequestContext {

@@ -8,12 +8,12 @@
 //! | the other methods of `ACL` | `ACL support disabled` |
 //! | `ConnectCA.Roots`, `Sign`, `ConfigurationGet`, `ConfigurationSet`, `SignIntermediate` | `Connect must be enabled in order to use this endpoint` |
 //! | other methods of `ConnectCA` | `rpc: can't find method X.Y` |
-//! | `Intention`, `DiscoveryChain`, `ConfigEntry`, `Operator`, `FederationState`, `AutoEncrypt`, and whatever else | `rpc: can't find service X.Y` |
+//! | `Intention`, `DiscoveryChain`, `ConfigEntry`, `FederationState`, `AutoEncrypt`, and whatever else | `rpc: can't find service X.Y` |
 //!
 //! Features that are off answer as those of Consul do when they are off, and the stream goes
 //! on; agents then do without them. Methods that cannot be found end their stream, as agents expect.
 //!
-//! No answer waits for anything.
+//! No answer waits for anything. `secondary` takes some of these methods first.
 
 use crate::api::MethodError;
 use crate::api::rpc::{Method, Methods};

@@ -12,6 +12,7 @@ use super::health::{Faults, ServiceHealth, count, scopes_of_health};
 use super::history::Change;
 use super::quorum::Voter;
 use crate::api::method::{Read, Row};
+use crate::api::methods::failover::FailoverRecord;
 use crate::api::methods::redact::{reads_node, reads_service};
 use crate::api::wire::{DatacenterRequest, Text, record};
 use crate::api::{Grants, MethodError};
@@ -44,6 +45,8 @@ record! {
         "CauseCount" cause_count: u64,
         "Causes" causes: Vec<Cause<'a>>,
         "Troubled" troubled: Vec<ServiceHealth<'a>>,
+        // The names that other datacenters answer now, since no instance is up here.
+        "FailingOver" failing_over: Vec<FailoverRecord<'a>> => omit_zero,
         "Recent" recent: Vec<Change<'a>>,
         // Counts the rows of these lists that the token may not read.
         "Hidden" hidden: u64 => omit_zero,
@@ -159,6 +162,15 @@ impl<'a> Overview<'a> {
         let causes = causes(&of_nodes, &of_instances);
         let troubled = troubled(catalog, &of_instances.into_iter().into_group_map());
         let down = count(troubled.iter().filter(|service| service.up == 0));
+        let failing_over = state.failovers.in_force().filter(|(name, _)| {
+            let service = name.parse().ok().and_then(|name| catalog.service(&name));
+            let is_down = |it: &ServiceHealth<'_>| it.up == 0 && it.name.eq_ignore_ascii_case(name);
+            service.is_none() || troubled.iter().take_while(|it| it.up == 0).any(is_down)
+        });
+        let failing_over = failing_over
+            .take(CAUSES_MAX)
+            .map(FailoverRecord::new)
+            .collect();
         let recent = state.history.newest_first().map(|entry| Change {
             output: head(&entry.output, RECENT_OUTPUT_MAX).into(),
             ..Change::new(entry)
@@ -180,6 +192,7 @@ impl<'a> Overview<'a> {
             cause_count: count(&causes),
             causes: causes.into_iter().take(CAUSES_MAX).collect(),
             troubled: troubled.into_iter().take(TROUBLED_MAX).collect(),
+            failing_over,
             recent: recent.take(RECENT_MAX).collect(),
             ..Self::default()
         }
@@ -318,10 +331,13 @@ impl<'a> AffectedService<'a> {
 
 impl Row for Overview<'_> {
     fn redact(&mut self, grants: &dyn Grants) -> bool {
-        let rows = |it: &Self| count(&it.causes) + count(&it.troubled) + count(&it.recent);
+        let rows = |it: &Self| {
+            count(&it.causes) + count(&it.troubled) + count(&it.failing_over) + count(&it.recent)
+        };
         let before = rows(self);
         self.causes.redact(grants);
         self.troubled.redact(grants);
+        self.failing_over.redact(grants);
         self.recent.redact(grants);
         self.hidden = self.hidden.saturating_add(before - rows(self));
         true

@@ -1,12 +1,10 @@
 //! Tells which servers vote and which of them are alive. That needs no leader.
 
-use std::sync::Arc;
-
 use crate::api::methods::status::{Leader, Peers, Voters};
 use crate::api::wire::record;
 use crate::api::{Api, MethodError};
 use crate::gossip::tags;
-use crate::types::{Member, MemberStatus};
+use crate::types::{Member, MemberStatus, RequestContext};
 
 record! {
     /// A server that has a vote. Its name is its address if gossip does not know it.
@@ -20,16 +18,19 @@ record! {
 
 impl Api {
     /// Lists the voters by name, as a server's log has them and as this agent's `members` see them.
+    /// Those of another datacenter count as alive unless the members say otherwise.
     pub(crate) async fn voters(
         &self,
-        token: Option<Arc<str>>,
+        context: &RequestContext,
         members: &[Member],
     ) -> Result<Vec<Voter>, MethodError> {
-        let leader = self.look_up::<Leader>(token.clone()).await?;
-        let addresses = if self.asks_consul() {
-            self.look_up::<Peers>(token).await?
+        let leader = self.look_up::<Leader>(context).await?;
+        // A client agent does not know what the servers of another datacenter run.
+        let is_foreign = self.is_foreign(context);
+        let addresses = if is_foreign || self.asks_consul(context) {
+            self.look_up::<Peers>(context).await?
         } else {
-            self.look_up::<Voters>(token).await?
+            self.look_up::<Voters>(context).await?
         };
         let servers: Vec<_> = members.iter().filter_map(tags::Server::of).collect();
         let voter = |address: String| {
@@ -41,7 +42,7 @@ impl Api {
             Voter {
                 name: server.map_or(&address, |it| &it.name).clone(),
                 leads: address == leader,
-                is_alive: server.is_some_and(|it| it.status == MemberStatus::Alive),
+                is_alive: server.map_or(is_foreign, |it| it.status == MemberStatus::Alive),
                 address,
             }
         };

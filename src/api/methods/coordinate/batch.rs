@@ -237,6 +237,7 @@ mod tests {
             address: ([127, 0, 0, 1], 8300).into(),
             wait_default: Duration::from_secs(300),
             wait_max: Duration::from_secs(600),
+            translate_wan_addrs: false,
             limits: crate::api::Limits::default(),
         }
     }

@@ -138,12 +138,13 @@ impl Write for Update {
     }
 }
 
-/// Lists the servers of each datacenter whose coordinates the WAN pool knows, by name.
+/// Lists the servers whose coordinates the WAN pool knows, in the order of the datacenters and by name.
 #[derive(Debug)]
 pub(crate) struct ListDatacenters;
 
 impl Lookup for ListDatacenters {
     const METHOD: &'static str = "Coordinate.ListDatacenters";
+    const HAS_DATACENTER: bool = false;
     type Reply = Vec<DatacenterRecord>;
 
     fn answer(server: &Server) -> Self::Reply {
@@ -169,8 +170,7 @@ fn by_datacenter(
     members: &[Member],
     coordinate_of: impl Fn(&str) -> Option<Coordinate>,
 ) -> Vec<DatacenterRecord> {
-    let known = known.iter().map(|name| (name.as_str(), Vec::new()));
-    let mut found: BTreeMap<&str, Vec<LocationRecord>> = known.collect();
+    let mut found: BTreeMap<&str, Vec<LocationRecord>> = BTreeMap::new();
     let is_there =
         |member: &&Member| !matches!(member.status, MemberStatus::None | MemberStatus::Left);
     for member in members.iter().filter(is_there) {
@@ -185,12 +185,13 @@ fn by_datacenter(
             ));
         }
     }
-    let found = found.into_iter();
-    found
-        .map(|(datacenter, mut servers)| {
+    known
+        .iter()
+        .map(|datacenter| {
+            let mut servers = found.remove(datacenter.as_str()).unwrap_or_default();
             servers.sort_unstable_by(|one, other| one.node.cmp(&other.node));
             DatacenterRecord {
-                datacenter: datacenter.to_owned(),
+                datacenter: datacenter.to_string(),
                 area: "wan".to_owned(),
                 servers,
             }

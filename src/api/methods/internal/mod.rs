@@ -1,15 +1,15 @@
 //! `Internal`: events, keys, and what pages for people show.
 
-use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use super::select::all_instances;
-use crate::api::method::Read;
+use crate::api::method::{Read, Write};
 use crate::api::rpc::{Methods, decode, token};
 use crate::api::selection::Selection;
+use crate::api::server::Server;
 use crate::api::wire::{
-    self, CheckServiceNode, DatacenterRequest, EventFireRequest, KeyringReply, KeyringRequest,
-    KeyringResponse, Map, NodeRequest, QueryMeta, ServiceDumpRequest, Text, encode,
+    self, CheckServiceNode, DatacenterRequest, Encoded, EventFireRequest, KeyringReply,
+    KeyringRequest, NodeRequest, QueryMeta, ServiceDumpRequest, encode,
 };
 use crate::api::{KeyQueryOptions, PoolKeys, event};
 use crate::api::{MethodError, Resource, Right};
@@ -29,24 +29,50 @@ const UNVERIFIED: &str = "gossip keys are listed and changed here only for calle
 /// Characters of an operation's name that an error shows.
 const SHOWN_MAX: usize = 64;
 
-/// `Internal.EventFire`: tells all agents of the datacenter an event, as the agent that was asked
-/// has written it.
-///
-/// # Errors
-/// It has no name, or is too long; no agent was told.
-pub(super) async fn event_fire(methods: &Methods, call: Call<'_>) -> CallResult {
-    let request: EventFireRequest<'_> = decode(call)?;
-    let context = methods.context(call)?;
-    methods
-        .api
-        .authorize(&context, &[Resource::EVENT.write(&request.name)])?;
-    let lan = &methods.membership.lan;
-    let fired = event::fire(lan, &request.name, request.payload).await;
-    fired.map_err(refused)?;
-    Ok(encode(&QueryMeta {
-        known_leader: true,
-        ..QueryMeta::default()
-    }))
+/// Tells all agents of the datacenter an event, as the agent that was asked has written it. It fails
+/// if the event has no name, or is too long; no agent was told then.
+#[derive(Debug)]
+pub(crate) struct EventFire {
+    pub(crate) name: String,
+    pub(crate) payload: Vec<u8>,
+}
+
+impl Write for EventFire {
+    const METHOD: &'static str = "Internal.EventFire";
+    type Request<'a> = EventFireRequest<'a>;
+    type Reply = Encoded;
+
+    fn new(request: EventFireRequest<'_>) -> Result<Self, MethodError> {
+        Ok(Self {
+            name: request.name.into(),
+            payload: request.payload.into(),
+        })
+    }
+
+    fn request(&self) -> Vec<u8> {
+        let mut request = EventFireRequest {
+            name: self.name.as_str().into(),
+            payload: &self.payload,
+            ..EventFireRequest::default()
+        };
+        // Else a server of Consul waits for a leader.
+        request.options.allow_stale = true;
+        encode(&request)
+    }
+
+    fn rights<'a>(&'a self, _: &'a State) -> Vec<Right<'a>> {
+        vec![Resource::EVENT.write(&self.name)]
+    }
+
+    async fn run(self, server: &Server, _: &RequestContext) -> Result<Encoded, MethodError> {
+        let pools = server.membership.as_ref().ok_or(MethodError::NoServers)?;
+        let fired = event::fire(&pools.lan, &self.name, &self.payload).await;
+        fired.map_err(MethodError::invalid)?;
+        Ok(Encoded(encode(&QueryMeta {
+            known_leader: true,
+            ..QueryMeta::default()
+        })))
+    }
 }
 
 /// Lists one node with its services and checks. A filter is one on nodes.
@@ -192,7 +218,7 @@ fn dump<'a>(
 }
 
 /// `Internal.KeyringOperation`: has the members of both pools do something with their keys (`list`,
-/// `install`, `use`, `remove`), and gives their answers, of the WAN pool first. Only the LAN pool is
+/// `install`, `use`, `remove`), and gives their answers, of the WAN pool first and of other datacenters last. Only the LAN pool is
 /// asked by a request that another server has passed on, or a list that wants no more. The answer
 /// says of each pool what did not succeed; the request fails only where no member was asked.
 ///
@@ -224,9 +250,9 @@ pub(super) async fn keyring_operation(methods: &Methods, call: Call<'_>) -> Call
     let lan_only = request.local_only || request.forwarded;
     let asking = KeyQueryOptions::new(request.relay_factor, lan_only).map_err(refused)?;
     let (api, membership) = (&methods.api, &methods.membership);
-    let answers = api.ask_keys(membership, &operation, asking).await;
+    let answers = api.ask_keys(&context, membership, &operation, asking).await;
     Ok(encode(&KeyringReply {
-        responses: answers.iter().map(response).collect(),
+        responses: answers.iter().map(PoolKeys::response).collect(),
         meta: QueryMeta::default(),
     }))
 }
@@ -247,33 +273,6 @@ fn operation(request: &KeyringRequest<'_>) -> Result<KeyOperation, Fault> {
             Err(refused(format!("unknown keyring operation {shown:?}")))
         }
     }
-}
-
-fn response(answer: &PoolKeys) -> KeyringResponse<'_> {
-    let messages = answer.messages.iter();
-    let messages = messages.map(|(name, text)| (name.as_str().into(), text.as_str().into()));
-    KeyringResponse {
-        datacenter: Text::from(answer.datacenter.as_str()),
-        error: Text::from(answer.error.as_deref().unwrap_or_default()),
-        keys: Some(counts(&answer.keys)),
-        messages: Some(Map(messages.collect())),
-        members: number(answer.members),
-        primary_keys: Some(counts(&answer.primary_keys)),
-        segment: Text::default(),
-        wan: answer.wan,
-    }
-}
-
-fn counts(counts: &BTreeMap<String, usize>) -> Map<'_, u64> {
-    let counts = counts.iter();
-    Map(counts
-        .map(|(key, count)| (key.as_str().into(), number(*count)))
-        .collect())
-}
-
-/// A count as it stands on the wire.
-fn number(count: usize) -> u64 {
-    u64::try_from(count).unwrap_or(u64::MAX)
 }
 
 fn refused(reason: impl Display) -> Fault {

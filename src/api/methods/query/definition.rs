@@ -12,6 +12,8 @@ use crate::types::duration::{self, Span};
 
 /// Largest definition, in octets of msgpack. Every server holds all of them in memory.
 const OCTETS_MAX: usize = 8 * 1024;
+/// Largest definition of another datacenter. A template grows when it is filled in.
+const REMOTE_OCTETS_MAX: usize = 8 * OCTETS_MAX;
 /// Stands for a token that the caller may not see.
 const HIDDEN: &str = "<hidden>";
 
@@ -134,6 +136,16 @@ impl<'a> PreparedQuery<'a> {
         })
     }
 
+    /// Refuses a definition that another datacenter has sent, if it is far larger than a stored one.
+    pub(super) fn validate_size(&self) -> Result<(), MethodError> {
+        match encode(self).len() {
+            octets if octets > REMOTE_OCTETS_MAX => Err(MethodError::Invalid(format!(
+                "Invalid prepared query: it has {octets} octets, at most {REMOTE_OCTETS_MAX} are allowed"
+            ))),
+            _ => Ok(()),
+        }
+    }
+
     pub(super) fn is_template(&self) -> bool {
         !self.template.kind.is_empty()
     }
@@ -188,6 +200,11 @@ impl ServiceQuery<'_> {
 }
 
 impl<'a> QueryFailover<'a> {
+    /// Whether there is any place to ask.
+    pub(super) fn names_places(&self) -> bool {
+        self.nearest > 0 || self.targets().next().is_some()
+    }
+
     /// Lists the named places in the order in which they are asked, whichever field names them.
     pub(super) fn targets(&self) -> impl Iterator<Item = FailoverTarget<'a>> {
         let datacenters = self

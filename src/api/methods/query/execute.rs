@@ -7,16 +7,17 @@ use std::time::Duration;
 
 use rand::seq::SliceRandom as _;
 
-use super::definition::{PreparedQuery, QueryDns, ServiceQuery};
+use super::definition::{PreparedQuery, ServiceQuery};
+use super::failover;
+use super::run::{ExecuteRequest, QueryResult, RemoteRequest};
 use super::template::{self, Patterns};
-use crate::api::call::Role;
+use crate::api::call::Route;
 use crate::api::error::QueryMiss;
 use crate::api::rpc::{self, Methods};
 use crate::api::selection::{HealthFilter, Selection, instances_of};
 use crate::api::turns::{ROW_OCTETS, Turns};
 use crate::api::wire::{
-    CheckServiceNode, QueryMeta, QueryOptions, QuerySource, Text, decode, decode_answer, encode,
-    record, with_header,
+    CheckServiceNode, QueryMeta, QuerySource, decode, decode_answer, encode, with_header,
 };
 use crate::api::{Api, Grants, MethodError, ReadMeta, Resource};
 use crate::rpc::{Call, CallResult};
@@ -30,57 +31,38 @@ use crate::types::{Datacenter, NodeName, RequestContext, ServiceName, Status};
 /// Name of the method on the agent RPC.
 pub(in crate::api) const EXECUTE: &str = "PreparedQuery.Execute";
 
-record! {
-    /// Runs or explains a query.
-    ExecuteRequest<'a> {
-        "QueryIDOrName" name: Text<'a>,
-        "Limit" limit: i64,
-        "Connect" connect: bool,
-        // The client's address, and the node that it wants to be near.
-        "Source" source: QuerySource<'a>,
-        // The agent that the client asked.
-        "Agent" agent: QuerySource<'a>,
-        flatten { options: QueryOptions<'a> }
-    }
-}
-
-record! {
-    /// The instances that a query selects, in its order.
-    QueryResult<'a> {
-        "Service" service: Text<'a>,
-        // Never nil: agents of Consul would show `null`.
-        "Nodes" nodes: Vec<CheckServiceNode<'a>>,
-        "DNS" dns: QueryDns<'a>,
-        "Datacenter" datacenter: Text<'a>,
-        "PeerName" peer: Text<'a> [later],
-        "Failovers" failovers: u64,
-    }
-}
-
 /// The result of a query, as DNS needs it.
 #[derive(Clone, Debug)]
 pub(crate) struct QueryInstances {
     /// The service; `None` if the query names one that cannot exist.
     pub(crate) service: Option<ServiceName>,
+    /// The datacenter that has the instances.
+    pub(crate) datacenter: Option<Datacenter>,
     /// The query's own TTL.
     pub(crate) ttl: Option<Duration>,
     /// The instances in the query's order, without those that no record can carry.
     pub(crate) views: Vec<Arc<InstanceView>>,
 }
 
-impl From<QueryResult<'_>> for QueryInstances {
-    fn from(result: QueryResult<'_>) -> Self {
+impl QueryInstances {
+    /// Takes the instances of a result, with their WAN addresses if it `translates`.
+    pub(crate) fn new(result: QueryResult<'_>, translates: bool) -> Self {
         let view = |row: CheckServiceNode<'_>| {
             let mut checks = row.checks.iter().flatten();
             let warns = checks.any(|check| check.status != Status::Passing.as_str());
-            let (node, service) = (
+            let (mut node, mut service) = (
                 row.node?.into_model().ok()?,
                 row.service?.into_model().ok()?,
             );
+            if translates {
+                node.translate();
+                service.translate();
+            }
             InstanceView::selected(&node, &service, warns).ok()
         };
         Self {
             service: result.service.parse().ok(),
+            datacenter: result.datacenter.parse().ok(),
             ttl: result.dns.ttl().unwrap_or_default(),
             views: result.nodes.into_iter().filter_map(view).collect(),
         }
@@ -101,57 +83,101 @@ impl Api {
             ..context.clone()
         };
         let server = match self.route(context)? {
-            Role::Server(server) => server,
-            Role::Client(remote) => {
+            Route::Here(server) => server,
+            Route::Forward(remote) => {
                 let octets = remote.read(context, EXECUTE, &encode(request)).await?;
-                let rows = octets.len() / ROW_OCTETS;
-                let work = move || {
-                    let meta = decode::<QueryMeta<'_>>(&octets)?.into();
-                    Ok(encoder(decode_answer(&octets)?, meta))
-                };
-                return turns.run_for(rows, work).await?;
+                return encode_forwarded(octets, turns, encoder).await;
             }
         };
         let (state, meta) = server.long_poll(context, &[]).await?;
         let query = resolve(&state, &request.name, &server.unreplicated::<Patterns>());
         // Rights come first: an unknown token must not learn which queries exist.
+        let grants = self.grants_of_query(context, query.as_ref().ok())?;
+        let query = query?;
+        let fails_over = query.service.failover.names_places();
+        let execution = Execution::new(&state, &query, request, self.datacenter(), grants);
+        let work = move |result: QueryResult<'_>| {
+            if fails_over && result.nodes.is_empty() {
+                return Err(encoder);
+            }
+            Ok(encoder(result, meta))
+        };
+        match execution.run(turns, work).await? {
+            Ok(answer) => Ok(answer),
+            Err(encoder) => {
+                let remote = RemoteRequest::new(query, request);
+                let octets = Box::pin(failover::ask_others(server, context, &remote, meta)).await?;
+                encode_forwarded(octets, turns, encoder).await
+            }
+        }
+    }
+
+    /// Gives the rights of the query's own token if it has one, else those of the caller.
+    fn grants_of_query(
+        &self,
+        context: &RequestContext,
+        query: Option<&PreparedQuery<'_>>,
+    ) -> Result<Arc<dyn Grants>, MethodError> {
         let mut reader = context.clone();
-        if let Some(query) = query.as_ref().ok().filter(|query| !query.token.is_empty()) {
+        if let Some(query) = query.filter(|query| !query.token.is_empty()) {
             reader.token = Some((&*query.token).into());
         }
-        let grants = self.authorize(&reader, &[])?;
-        let query = query?;
-        let service = query.service.service.parse().ok();
-        let entry = service.and_then(|name| state.catalog.service(&name));
-        let rows = entry.map_or(0, |entry| entry.len());
-        let execution = Execution {
-            near: near(&state, &query.service, request),
-            limit: request.limit.try_into().ok().filter(|limit| *limit > 0),
-            in_mesh: request.connect,
-            datacenter: self.datacenter().clone(),
-            grants,
-        };
-        // The work may go to another thread, so it takes the definition as octets.
-        let definition = encode(&query);
-        let work = move || {
-            Ok(encoder(
-                execution.result(&state, decode(&definition)?),
-                meta,
-            ))
-        };
-        turns.run_for(rows, work).await?
+        self.authorize(&reader, &[])
     }
+}
+
+/// Hands a result that came as octets to `encoder`.
+async fn encode_forwarded<T: Send + 'static>(
+    octets: Vec<u8>,
+    turns: &Turns,
+    encoder: impl FnOnce(QueryResult<'_>, ReadMeta) -> T + Send + 'static,
+) -> Result<T, MethodError> {
+    let rows = octets.len() / ROW_OCTETS;
+    let work = move || {
+        let meta = decode::<QueryMeta<'_>>(&octets)?.into();
+        Ok(encoder(decode_answer(&octets)?, meta))
+    };
+    turns.run_for(rows, work).await?
+}
+
+fn encode_result(result: &QueryResult<'_>, meta: ReadMeta) -> Result<Vec<u8>, MethodError> {
+    Ok(with_header(&encode(result), &QueryMeta::from(meta))?)
 }
 
 /// Serves `PreparedQuery.Execute`.
 pub(in crate::api) async fn serve_execute(methods: &Methods, call: Call<'_>) -> CallResult {
     let (request, context) = (rpc::decode(call)?, methods.context(call)?);
-    let answer = methods
+    let encoder = |result: QueryResult<'_>, meta| encode_result(&result, meta);
+    Ok(methods
         .api
-        .execute(&context, &request, &methods.turns, |result, meta| {
-            with_header(&encode(&result), &QueryMeta::from(meta))
-        });
-    Ok(answer.await?.map_err(MethodError::from)?)
+        .execute(&context, &request, &methods.turns, encoder)
+        .await??)
+}
+
+/// Serves `PreparedQuery.ExecuteRemote`: runs the query of another datacenter, without its failover.
+pub(in crate::api) async fn serve_execute_remote(methods: &Methods, call: Call<'_>) -> CallResult {
+    let (request, mut context): (RemoteRequest<'_>, _) =
+        (rpc::decode(call)?, methods.context(call)?);
+    let api = &methods.api;
+    api.require_local(&context)?;
+    let grants = api.grants_of_query(&context, Some(&request.query))?;
+    request.query.validate_size()?;
+    context.index = None;
+    let (state, meta) = api
+        .server()?
+        .long_poll(&context, &[])
+        .await
+        .map_err(MethodError::from)?;
+    let asked = ExecuteRequest {
+        limit: request.limit,
+        connect: request.connect,
+        source: request.source,
+        ..ExecuteRequest::default()
+    };
+    let execution = Execution::new(&state, &request.query, &asked, api.datacenter(), grants);
+    Ok(execution
+        .run(&methods.turns, move |result| encode_result(&result, meta))
+        .await??)
 }
 
 /// Finds a query by its id, else by its name.
@@ -179,8 +205,13 @@ pub(super) fn resolve<'a>(
     Ok(query)
 }
 
-/// The things that one caller adds to a query.
+/// One run of a query in this datacenter.
 struct Execution {
+    state: Arc<State>,
+    /// The definition as octets: the work may go to another thread.
+    definition: Vec<u8>,
+    /// Instances of the service.
+    rows: usize,
     near: Option<NodeName>,
     limit: Option<usize>,
     /// Whether proxies of a mesh are asked for, of which there are none.
@@ -190,29 +221,44 @@ struct Execution {
 }
 
 impl Execution {
-    fn result<'a>(&'a self, state: &'a State, query: PreparedQuery<'a>) -> QueryResult<'a> {
-        let instances = self.select(state, &query.service).into_iter();
-        let row = |(node, instance)| CheckServiceNode::new(node, instance, &self.datacenter);
-        let mut result = QueryResult {
-            service: query.service.service.clone(),
-            nodes: instances.map(row).collect(),
-            dns: query.dns,
-            datacenter: self.datacenter.as_str().into(),
-            ..QueryResult::default()
-        };
-        if result.nodes.is_empty() {
-            // A datacenter without a path to it is skipped. A peer counts as asked, and has nothing.
-            for target in query
-                .service
-                .failover
-                .targets()
-                .filter(|it| !it.peer.is_empty())
-            {
-                result.failovers += 1;
-                (result.datacenter, result.peer) = (Text::default(), target.peer);
-            }
+    fn new(
+        state: &Arc<State>,
+        query: &PreparedQuery<'_>,
+        request: &ExecuteRequest<'_>,
+        datacenter: &Datacenter,
+        grants: Arc<dyn Grants>,
+    ) -> Self {
+        let service = query.service.service.parse().ok();
+        let entry = service.and_then(|name| state.catalog.service(&name));
+        Self {
+            state: Arc::clone(state),
+            definition: encode(query),
+            rows: entry.map_or(0, |entry| entry.len()),
+            near: near(state, &query.service, request),
+            limit: request.limit.try_into().ok().filter(|limit| *limit > 0),
+            in_mesh: request.connect,
+            datacenter: datacenter.clone(),
+            grants,
         }
-        result
+    }
+
+    /// Hands the result to `work`. A large one waits for one of the `turns`.
+    async fn run<T: Send + 'static>(
+        self,
+        turns: &Turns,
+        work: impl FnOnce(QueryResult<'_>) -> T + Send + 'static,
+    ) -> Result<T, MethodError> {
+        let rows = self.rows;
+        let work = move || {
+            let query: PreparedQuery<'_> = decode(&self.definition)?;
+            let instances = self.select(&self.state, &query.service).into_iter();
+            let row = |(node, instance)| CheckServiceNode::new(node, instance, &self.datacenter);
+            Ok(work(QueryResult {
+                nodes: instances.map(row).collect(),
+                ..QueryResult::empty(&query, &self.datacenter)
+            }))
+        };
+        turns.run_for(rows, work).await?
     }
 
     /// Selects the instances, and puts them in order.

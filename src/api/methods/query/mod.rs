@@ -1,16 +1,21 @@
 //! `PreparedQuery`: stored questions for instances, which clients ask by name or id.
 //!
-//! `definition` has their fields, `template` fills in a name, and `execute` selects the instances.
+//! `definition` has their fields, `template` fills in a name, and `execute` selects the instances;
+//! `failover` asks other datacenters for them. `run` has the requests and the result of a run.
 
 mod definition;
 mod execute;
+mod failover;
+mod run;
 mod template;
 
 use std::sync::Arc;
 
 pub(crate) use self::definition::PreparedQuery;
-pub(super) use self::execute::{EXECUTE, serve_execute};
-pub(crate) use self::execute::{ExecuteRequest, QueryInstances};
+pub(crate) use self::execute::QueryInstances;
+pub(super) use self::execute::{EXECUTE, serve_execute, serve_execute_remote};
+pub(super) use self::failover::EXECUTE_REMOTE;
+pub(crate) use self::run::ExecuteRequest;
 use self::template::Patterns;
 use crate::api::error::QueryMiss;
 use crate::api::method::{Read, Write};

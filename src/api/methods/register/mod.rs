@@ -11,7 +11,7 @@ use crate::api::{MethodError, Resource, Right};
 use crate::clock;
 use crate::store::State;
 use crate::store::catalog::{Catalog, Deregistration, NodeEntry, Operation, Refusal, Registration};
-use crate::types::{NodeId, NodeName, RequestContext, ServiceId, is_dns_label};
+use crate::types::{Failover, NodeId, NodeName, RequestContext, ServiceId, is_dns_label};
 
 /// Longest wait until the pool knows whether a node has taken the place of another one.
 const SETTLED: Duration = Duration::from_millis(1_500);
@@ -244,6 +244,15 @@ fn warn_of_names(registration: &Registration, known: &Catalog) {
             %node,
             "node name is hard to ask for over DNS: use a-z, 0-9, - and ."
         );
+    }
+    if let Some(service) = &registration.service
+        && let Err(error) = Failover::of(&service.meta)
+        && known
+            .node(node)
+            .is_none_or(|it| it.instance(&service.id).is_none())
+    {
+        // An agent of Consul has accepted it, and the instance must not get lost for that.
+        tracing::warn!(service = %service.name, "{error}; it has no effect");
     }
     if let Some(service) = &registration.service
         && known.service(&service.name).is_none()

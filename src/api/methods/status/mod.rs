@@ -1,16 +1,16 @@
-//! `Status`: the leader and its peers. Answered by every server from what it knows itself, whatever
-//! datacenter the request names, also without a leader.
+//! `Status`: the leader and its peers. Every server answers from what it knows itself, also without a
+//! leader.
 
 use std::time::Duration;
 
-use crate::api::MethodError;
 use crate::api::method::Lookup;
 use crate::api::rpc::{Methods, decode, token};
 use crate::api::server::Server;
-use crate::api::wire::{HeartbeatRequest, QueryMeta, RaftStats, encode};
+use crate::api::wire::{HeartbeatRequest, QueryMeta, RaftStats, encode, record};
+use crate::api::{MethodError, Resource, Right};
 use crate::rpc::{Call, CallResult};
 use crate::store::catalog::WatchKey;
-use crate::types::{Consistency, Index, RequestContext, SERVERS_SERVICE};
+use crate::types::{Consistency, Index, NodeId, RequestContext, SERVERS_SERVICE};
 
 /// Term of a log that one server orders by itself, and has since its start.
 const TERM: u64 = 1;
@@ -21,6 +21,7 @@ pub(crate) struct Ping;
 
 impl Lookup for Ping {
     const METHOD: &'static str = "Status.Ping";
+    const HAS_DATACENTER: bool = false;
     type Reply = ();
 
     fn answer(_: &Server) {}
@@ -55,6 +56,55 @@ impl Lookup for Peers {
     }
 }
 
+record! {
+    /// The servers of the cluster. herald does not keep the index of their last change, and tells 0.
+    RaftServers {
+        "Servers" servers: Vec<RaftServer>,
+        "Index" index: u64,
+    }
+}
+
+record! {
+    /// A server of the cluster.
+    RaftServer {
+        "ID" id: String,
+        "Node" node: String,
+        "Address" address: String,
+        "Leader" leads: bool,
+        "ProtocolVersion" protocol_version: String,
+        "Voter" votes: bool,
+    }
+}
+
+/// Lists the servers with their ids and votes.
+#[derive(Debug)]
+pub(crate) struct Configuration;
+
+impl Lookup for Configuration {
+    const METHOD: &'static str = "Operator.RaftGetConfiguration";
+    type Reply = RaftServers;
+
+    fn rights() -> Option<Right<'static>> {
+        Some(Resource::OPERATOR.read(""))
+    }
+
+    fn answer(server: &Server) -> Self::Reply {
+        let status = server.raft.status();
+        let servers = status.servers.iter().map(|it| RaftServer {
+            id: NodeId::from_u128(it.id.0).to_string(),
+            node: it.peer.name.clone(),
+            address: it.peer.address.to_string(),
+            leads: status.leader == Some(it.id),
+            protocol_version: "3".to_owned(),
+            votes: it.voter,
+        });
+        RaftServers {
+            servers: servers.collect(),
+            index: 0,
+        }
+    }
+}
+
 /// Lists the addresses of the servers that vote. Only herald has this method.
 #[derive(Debug)]
 pub(crate) struct Voters;
@@ -76,6 +126,7 @@ pub(crate) struct Stats;
 
 impl Lookup for Stats {
     const METHOD: &'static str = "Status.RaftStats";
+    const HAS_DATACENTER: bool = false;
     type Reply = RaftStats;
 
     fn answer(server: &Server) -> Self::Reply {

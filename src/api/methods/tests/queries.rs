@@ -10,8 +10,12 @@ use crate::api::{Authorizer, Grants, Right, wire};
 use crate::msgpack::{Reader, Writer};
 use crate::store::catalog::Operation;
 
-async fn call(fixture: &Fixture, method: &str, mut request: Value) -> Result<Value, String> {
-    request["Datacenter"] = "dc1".into();
+pub(super) async fn call(
+    fixture: &Fixture,
+    method: &str,
+    mut request: Value,
+) -> Result<Value, String> {
+    request["Datacenter"] = fixture.methods.api.datacenter().as_str().into();
     let mut body = Vec::new();
     wire::json::write(&request, &mut Writer::old(&mut body));
     let answer = fixture.call(method, &body).await;
@@ -20,7 +24,7 @@ async fn call(fixture: &Fixture, method: &str, mut request: Value) -> Result<Val
         .map_err(|fault| fault.to_string())
 }
 
-fn value(octets: &[u8]) -> Value {
+pub(super) fn value(octets: &[u8]) -> Value {
     wire::json::read(&mut Reader::new(octets)).unwrap()
 }
 

@@ -33,7 +33,8 @@ impl Grants for AllBut {
 async fn call(fixture: &Fixture, method: &str, token: &str, more: Value) -> CallResult {
     let mut request = json!({
         "Datacenter": "dc1", "Token": token, "Node": "safe", "Address": "10.0.0.1", "State": "any",
-        "ServiceName": "vault", "Service": {"ID": "v", "Service": "vault"}, "Name": "safe",
+        "ServiceName": "vault", "Service": {"ID": "v", "Service": "vault", "Meta": {"dns-failover": "dc2"}},
+        "Name": "safe",
         "Check": {"CheckID": "c", "ServiceID": "v"}, "Coord": {"Vec": vec![0; 8]}, "Operation": "list",
         "ID": "00000000-0000-4000-8000-000000000001", "Key": "safe", "DirEnt": {"Key": "safe"},
     });
@@ -46,6 +47,7 @@ async fn call(fixture: &Fixture, method: &str, token: &str, more: Value) -> Call
             request["Op"] = "create".into();
             request["Query"] = json!({"Name": "safe", "Service": {"Service": "web"}});
         }
+        "PreparedQuery.ExecuteRemote" => request["Query"] = json!({"Service": {"Service": "web"}}),
         "Txn.Apply" | "Txn.Read" => {
             request["Ops"] = json!([{"KV": {"Verb": "get", "DirEnt": {"Key": "safe"}}}]);
         }

@@ -134,6 +134,7 @@ impl Driver {
             scope: config.scope,
             address,
             name: config.own.name,
+            remembered: remembered.alive.keys().map(ToString::to_string).collect(),
             admission,
             allowed: config.allowed,
             stream_deadline: config.swim.stream_deadline,

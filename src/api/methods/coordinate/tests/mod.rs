@@ -282,7 +282,7 @@ fn member(name: &str, datacenter: Option<&str>, status: MemberStatus) -> Member 
 
 #[test]
 fn servers_are_listed_by_datacenter_without_it_in_their_names() {
-    let known = ["dc1".parse().unwrap()];
+    let known = ["dc1", "dc3", "dc2"].map(|name| name.parse().unwrap());
     let members = [
         member("b.dc2", Some("dc2"), MemberStatus::Failed),
         member("a.dc2", Some("dc2"), MemberStatus::Alive),
@@ -300,7 +300,7 @@ fn servers_are_listed_by_datacenter_without_it_in_their_names() {
             (one.datacenter.as_str(), nodes.join(" "))
         })
         .collect();
-    let expected = [("dc1", ""), ("dc2", "a b odd"), ("dc3", "")];
+    let expected = [("dc1", ""), ("dc3", ""), ("dc2", "a b odd")];
     assert_eq!(
         shown,
         expected.map(|(name, nodes)| (name, nodes.to_owned()))

@@ -1,6 +1,7 @@
 //! Keys of the pools.
 
 use super::*;
+use crate::api::wire::Map;
 
 fn sorted(mut reply: KeyringReply<'_>) -> KeyringReply<'_> {
     for response in &mut reply.responses {
