@@ -55,6 +55,7 @@ impl Asker {
         change(&mut options);
         let settings = Settings::new(options).expect("the defaults are sound");
         let sources = Sources {
+            datacenters: herald::dns::Datacenters::default(),
             catalog,
             settings: Arc::new(ArcSwap::from_pointee(settings)),
             freshness: Arc::new(Freshness::fresh()),

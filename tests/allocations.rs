@@ -100,6 +100,7 @@ fn sources() -> Sources {
     }
     let options = Options::new("dc1".parse().unwrap(), "node-1".parse().unwrap());
     Sources {
+        datacenters: herald::dns::Datacenters::default(),
         catalog,
         settings: Arc::new(ArcSwap::from_pointee(Settings::new(options).unwrap())),
         freshness: Arc::new(Freshness::fresh()),

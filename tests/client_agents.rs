@@ -208,8 +208,11 @@ mod dns {
             let answer = agent.ask(question).await;
             assert_eq!(verdict(&answer), ("NOERROR".to_owned(), 1, Vec::new()));
         }
-        let missing = agent.ask("web.service.dc9.consul A").await;
+        let missing = agent.ask("web.service.consul.consul A").await;
         assert_eq!(verdict(&missing).0, "NXDOMAIN");
+        // Only a server knows which datacenters there are.
+        let elsewhere = agent.ask("web.service.dc9.consul A").await;
+        assert_eq!(verdict(&elsewhere).0, "SERVFAIL");
         agent.stop().await;
     }
 

@@ -79,6 +79,7 @@ impl World {
         choose(&mut options);
         let settings = Settings::new(options).unwrap();
         let sources = Sources {
+            datacenters: herald::dns::Datacenters::default(),
             catalog,
             settings: Arc::new(ArcSwap::from_pointee(settings)),
             freshness: Arc::new(Freshness::fresh()),
@@ -408,9 +409,9 @@ www.example A | static zone | SERVFAIL | zone example.
     #[tokio::test]
     async fn each_form_of_name_has_its_rule() {
         let mut world = World::with(|options| {
-            options.unreachable_datacenters = vec!["dc2".parse().unwrap()];
             options.slow_zones = vec!["example.".to_owned()];
         });
+        world.sources.datacenters.set(["dc2".parse().unwrap()]);
         world.put(
             node("n1", "10.0.0.1"),
             web("web", &["v1"], "10.1.0.1"),

@@ -65,18 +65,18 @@ async fn servers_that_join_in_their_datacenter_are_together_between_datacenters_
 }
 
 #[tokio::test]
-async fn names_of_other_datacenters_fail_and_those_of_unknown_ones_do_not_exist() {
+async fn names_of_other_datacenters_are_answered_and_those_of_unknown_ones_do_not_exist() {
     let first = TestAgent::start().await;
-    let code = async |name: &str| first.ask(&format!("n1.node.{name}.consul A")).await.code();
-    assert_eq!(code("dc2").await, ResponseCode::NXDomain);
+    let code = async |name: &str| first.ask(&format!("{name}.consul A")).await.code();
+    assert_eq!(code("n2.node.dc2").await, ResponseCode::NXDomain);
     let join = format!(
         r#"{{"datacenter": "dc2", "start_join_wan": ["{}"]}}"#,
         first.wan()
     );
     let second = TestAgent::try_named("n2", &join).await.unwrap();
-    eventually(async || code("dc2").await == ResponseCode::ServFail).await;
-    assert_eq!(code("dc3").await, ResponseCode::NXDomain);
-    eventually(async || code("dc1").await == ResponseCode::NoError).await;
+    eventually(async || code("n2.node.dc2").await == ResponseCode::NoError).await;
+    assert_eq!(code("n2.node.dc3").await, ResponseCode::NXDomain);
+    eventually(async || code("n1.node.dc1").await == ResponseCode::NoError).await;
     second.stop().await;
     first.stop().await;
 }

@@ -133,6 +133,7 @@ fn sources(catalog: Reader) -> anyhow::Result<Sources> {
     let mut options = Options::new("dc1".parse()?, "n1".parse()?);
     options.enable_additional_node_meta_txt = false;
     Ok(Sources {
+        datacenters: herald::dns::Datacenters::default(),
         catalog,
         settings: Arc::new(ArcSwap::from_pointee(Settings::new(options)?)),
         freshness: Arc::new(Freshness::fresh()),

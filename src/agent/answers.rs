@@ -25,7 +25,7 @@ pub(super) struct DnsHandles {
 pub(super) async fn start(
     config: &Config,
     (catalog, freshness): (store::Reader, Arc<dns::Freshness>),
-    behind: dns::Upstream,
+    (behind, datacenters): (dns::Upstream, dns::Datacenters),
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Result<Option<DnsHandles>, StartError> {
@@ -45,11 +45,13 @@ pub(super) async fn start(
     let help = dns::Help {
         zones,
         behind,
+        datacenters: datacenters.clone(),
         settings: Arc::clone(&settings),
         freshness: Arc::clone(&freshness),
     };
     let sources = dns::Sources {
         catalog,
+        datacenters,
         settings: Arc::clone(&settings),
         freshness,
         unencodable: metrics.register(

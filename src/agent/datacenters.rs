@@ -1,32 +1,39 @@
-//! Keeps DNS told of the other datacenters. Their names exist, but this release cannot ask there:
-//! they get SERVFAIL, not the NXDOMAIN of an unknown datacenter, which would be remembered.
+//! Tells DNS which datacenters the WAN pool knows, and that pool which servers are this cluster's.
 
-use std::sync::Arc;
+use std::time::Duration;
 
-use super::reload::Reloader;
 use crate::api::Api;
-use crate::gossip::membership::Membership;
+use crate::dns::Datacenters;
+use crate::gossip::admission::Wan;
+use crate::gossip::pool::Pool;
+use crate::raft::Raft;
 use crate::task::Tasks;
 
-/// Follows the servers of all datacenters; nothing where this agent is not among them.
-pub(super) fn follow(reloader: &Arc<Reloader>, api: &Api, membership: &Membership, tasks: &Tasks) {
-    let Some(wan) = membership.wan.clone() else {
-        return;
-    };
-    let (reloader, api) = (Arc::clone(reloader), api.clone());
+/// Longest time between two looks at the list: a datacenter from before the start goes without an event.
+const LOOK: Duration = Duration::from_secs(60);
+
+/// Keeps the DNS of a server told of the datacenters, from now on.
+pub(super) fn follow(datacenters: &Datacenters, api: &Api, wan: &Pool, tasks: &Tasks) {
+    let (datacenters, api, mut changed) = (datacenters.clone(), api.clone(), wan.members_changed());
+    let tell = move || datacenters.set(api.datacenters().unwrap_or_default());
+    tell();
     tasks.spawn(async move {
-        let mut changed = wan.members_changed();
-        loop {
-            if let Ok(known) = api.datacenters() {
-                // The local one is first.
-                let mut others: Vec<_> = known.into_iter().skip(1).collect();
-                // Their order by distance is nothing to DNS.
-                others.sort_unstable();
-                reloader.set_other_datacenters(others).await;
-            }
-            if changed.changed().await.is_err() {
-                return;
-            }
+        while !matches!(
+            tokio::time::timeout(LOOK, changed.changed()).await,
+            Ok(Err(_))
+        ) {
+            tell();
         }
+    });
+}
+
+/// Has the WAN pool refuse servers of this datacenter that neither the LAN pool nor the cluster has.
+pub(super) fn refuse_namesakes(rules: &Wan, lan: &Pool, raft: &Raft) {
+    let (lan, raft) = (lan.clone(), raft.clone());
+    rules.know_cluster(move |node| {
+        let status = raft.status();
+        status.is_initialized()
+            && !status.servers.iter().any(|server| server.peer.name == node)
+            && !lan.members().iter().any(|member| member.name == node)
     });
 }

@@ -10,6 +10,7 @@ use crate::config::{Config, Join};
 use crate::gossip::membership::Membership;
 use crate::gossip::pool::{JoinFailure, JoinOutcome, Pool, Target, reasons, retry_join};
 use crate::gossip::tags::{Role, Server};
+use crate::raft::Raft;
 use crate::task::Tasks;
 use crate::types::{Datacenter, Member, MemberStatus};
 
@@ -63,9 +64,11 @@ pub(super) async fn at_start(config: &Config, membership: &Membership) -> Result
 /// Keeps trying to join in the background (`retry_join`); ends the agent if it has tried as often as
 /// it may and reached no agent. Once it has, it tries again whenever it knows no server: those that it
 /// knew may have been replaced by others, which the list or a name in it leads to.
+///
+/// A server joins the WAN pool once it is in a cluster: only then can it tell a namesake from its own.
 pub(super) fn again_and_again(
     config: &Config,
-    membership: &Membership,
+    (membership, raft): (&Membership, Option<&Raft>),
     ending: &EndSignal,
     tasks: &Tasks,
 ) {
@@ -74,7 +77,11 @@ pub(super) fn again_and_again(
             continue;
         }
         let (join, pool, ending) = (join.clone(), pool.clone(), ending.clone());
+        let status = raft.filter(|_| name == "WAN").map(Raft::status_changed);
         tasks.spawn(async move {
+            if let Some(mut status) = status {
+                drop(status.wait_for(|status| status.is_initialized()).await);
+            }
             match retry_join(&pool, &join.retry, join.interval, join.attempts_max).await {
                 Ok(reached) => {
                     tracing::info!(target: "herald::agent", "joined the {name} pool by {reached} agents");

@@ -38,6 +38,7 @@ use std::time::Duration;
 use crate::api::{Api, Methods, methods};
 use crate::config::{Config, NodeIdFileError};
 use crate::control::{Control, LeaveFuture, ReloadFuture};
+use crate::gossip::admission;
 use crate::gossip::membership::Membership;
 use crate::gossip::pool::Pool;
 use crate::local::{Local, NodeCount};
@@ -277,7 +278,8 @@ async fn start_parts(
     // Before the pools: another agent may have the directory, or the log be damaged.
     let registrations = open_directory(config).await?;
     let server = shared::open_server(config, &metrics, layers).await?;
-    let membership = start_pools(config, &metrics, &layers.back).await?;
+    let wan_rules = admission::Wan::new(config.identity.datacenter.clone());
+    let membership = start_pools(config, wan_rules.clone(), &metrics, &layers.back).await?;
     let ending = leave::EndSignal::new();
     let opened = shared::open(config, server, &membership, &metrics, layers).await?;
     let (api, raft) = (opened.api, opened.raft);
@@ -293,6 +295,7 @@ async fn start_parts(
     let local = (registrations, api.clone());
     let local = start_local(config, lan, local, &metrics, middle).await?;
     if let Some(raft) = &raft {
+        datacenters::refuse_namesakes(&wan_rules, lan, raft);
         // Only now, or DNS would say that services of this node do not exist.
         servers::keep_fresh(config.raft.id, raft, &opened.freshness, middle);
     }
@@ -321,7 +324,6 @@ async fn start_parts(
             reloader: Arc::clone(&reloader),
         },
     ));
-    datacenters::follow(&reloader, &api, &membership, &layers.middle);
     networks::follow(&reloader, &layers.middle);
     let events = events::start(membership.lan.events(), local.clone(), &layers.middle);
     let methods = Methods::new(api.clone(), membership.clone());
@@ -350,7 +352,13 @@ async fn start_parts(
     }
     // Before the joins: the boot of a machine must not wait for other machines.
     activation::notify::ready();
-    join_others(config, &membership, &ending, &layers.middle).await?;
+    join_others(
+        config,
+        (&membership, raft.as_ref()),
+        &ending,
+        &layers.middle,
+    )
+    .await?;
     Ok(Handles {
         raft,
         dns,
@@ -438,11 +446,12 @@ async fn open_directory(config: &Config) -> Result<local::Storage, StartError> {
 
 async fn start_pools(
     config: &Config,
+    wan_rules: admission::Wan,
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Result<Membership, StartError> {
     let (config, metrics, tasks) = (config.clone(), metrics.clone(), tasks.clone());
-    let start = move || Ok(pools::start(&config, &metrics, &tasks)?);
+    let start = move || Ok(pools::start(&config, wan_rules, &metrics, &tasks)?);
     // Files are read and written.
     tokio::task::spawn_blocking(start)
         .await
@@ -453,11 +462,11 @@ async fn start_pools(
 /// a start that takes long has failed.
 async fn join_others(
     config: &Config,
-    membership: &Membership,
+    (membership, raft): (&Membership, Option<&raft::Raft>),
     ending: &leave::EndSignal,
     tasks: &Tasks,
 ) -> Result<(), StartError> {
-    join::again_and_again(config, membership, ending, tasks);
+    join::again_and_again(config, (membership, raft), ending, tasks);
     join::flood(config.identity.datacenter.clone(), membership, tasks);
     join::at_start(config, membership).await?;
     Ok(())

@@ -45,6 +45,7 @@ pub enum PoolsError {
 /// [`PoolsError`].
 pub(super) fn start(
     config: &Config,
+    wan_rules: admission::Wan,
     metrics: &Metrics,
     tasks: &Tasks,
 ) -> Result<Membership, PoolsError> {
@@ -63,7 +64,7 @@ pub(super) fn start(
                 tags,
             };
             let config = pool_config(Scope::Wan, gossip, wan, own, keys);
-            let started = Pool::start(config, Arc::new(admission::Wan), metrics, tasks);
+            let started = Pool::start(config, Arc::new(wan_rules), metrics, tasks);
             Some(started.map_err(|source| PoolsError::Pool {
                 pool: "WAN",
                 source,

@@ -18,7 +18,7 @@ use crate::config::{Config, ConfigError, KeyValues};
 use crate::control::{ReloadError, ReloadFuture};
 use crate::local::{FilesError, Local};
 use crate::task::Tasks;
-use crate::types::{Datacenter, Network};
+use crate::types::Network;
 use crate::watch::Watches;
 use crate::{dns, http};
 
@@ -171,24 +171,13 @@ impl Reloader {
         Ok(())
     }
 
-    /// Has DNS know these datacenters besides its own, also after reloads.
-    pub(super) async fn set_other_datacenters(&self, others: Vec<Datacenter>) {
-        self.change_answers(|answers| replace(&mut answers.unreachable_datacenters, others))
-            .await;
-    }
-
     /// Has DNS know that this machine's interfaces are in these networks now.
     pub(super) async fn set_own_networks(&self, networks: Vec<Network>) {
-        self.change_answers(|answers| replace(&mut answers.own_networks, networks))
-            .await;
-    }
-
-    /// Has DNS follow `change`, which says whether it changed anything.
-    async fn change_answers(&self, change: impl FnOnce(&mut dns::Options) -> bool) {
         let mut running = self.running.lock().await;
-        if !change(&mut running.answers) {
+        if running.answers.own_networks == networks {
             return;
         }
+        running.answers.own_networks = networks;
         match self.answers(&running) {
             Ok(None) => {}
             Ok(Some(settings)) => {
@@ -198,7 +187,7 @@ impl Reloader {
             }
             Err(error) => tracing::error!(
                 target: "herald::agent",
-                "DNS does not follow a change of datacenters or interfaces: {error}"
+                "DNS does not follow a change of interfaces: {error}"
             ),
         }
     }
@@ -211,11 +200,4 @@ impl Reloader {
         options.slow_zones.clone_from(&answers.slow_zones);
         dns::Settings::new(options).map(Some)
     }
-}
-
-/// Puts `new` into `place`; whether that is a change.
-fn replace<T: PartialEq>(place: &mut T, new: T) -> bool {
-    let differs = *place != new;
-    *place = new;
-    differs
 }

@@ -24,9 +24,6 @@ use crate::types::{Datacenter, MemberStatus};
 /// How often what DNS is told of the last word from the leader is brought up to date: a fraction of
 /// the age from which an answer counts as stale.
 const FRESHNESS: Duration = Duration::from_millis(200);
-/// How old the state of a server counts that has not heard from any leader since its start: nobody
-/// knows how long it was away.
-const UNHEARD: Duration = Duration::from_secs(365 * 24 * 3_600);
 /// Longest wait at the start for a server that founds a cluster alone to lead it.
 const LEAD: Duration = Duration::from_secs(2);
 
@@ -148,7 +145,7 @@ fn tell(own: ServerId, status: &Status, freshness: &Freshness) {
     if status.leads() {
         freshness.lead();
     } else {
-        freshness.heard(status.last_contact(clock::now()).unwrap_or(UNHEARD));
+        freshness.heard(status.last_contact(clock::now()).unwrap_or(Duration::MAX));
     }
 }
 
@@ -198,7 +195,7 @@ mod tests {
         tell(ServerId(1), &status(Role::Leader, true, 1), &freshness);
         assert!(freshness.leads() && freshness.is_loaded());
         tell(ServerId(1), &status(Role::Follower, true, 1), &freshness);
-        assert!(freshness.age() >= UNHEARD);
+        assert!(freshness.age() >= Freshness::UNHEARD);
         let heard = Status {
             heard: Some(clock::now()),
             ..status(Role::Follower, true, 1)

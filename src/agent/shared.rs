@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use super::{Layers, StartError, answers, client, elections, servers, streaming};
+use super::{Layers, StartError, answers, client, datacenters, elections, servers, streaming};
 use crate::api::{Api, Capacity};
 use crate::config::Config;
 use crate::gossip::membership::Membership;
@@ -28,6 +28,7 @@ pub(super) struct Server {
     /// The API through which DNS catches up with the leader.
     leader: Arc<OnceLock<Api>>,
     freshness: Arc<dns::Freshness>,
+    datacenters: dns::Datacenters,
     dns: Option<answers::DnsHandles>,
     storage: raft::Storage,
 }
@@ -51,6 +52,8 @@ pub(super) async fn open_server(
     let leader = Arc::new(OnceLock::new());
     let behind = dns::Upstream::Leader(Arc::clone(&leader), dns::QueryRoom::default());
     let memory = (reader.clone(), Arc::clone(&freshness));
+    let datacenters = dns::Datacenters::default();
+    let behind = (behind, datacenters.clone());
     let dns = answers::start(config, memory, behind, metrics, &layers.front).await?;
     let storage = raft::Storage::open(config.raft.clone(), &layers.back).await?;
     Ok(Some(Server {
@@ -58,6 +61,7 @@ pub(super) async fn open_server(
         reader,
         leader,
         freshness,
+        datacenters,
         dns,
         storage,
     }))
@@ -81,7 +85,16 @@ pub(super) async fn open(
             dns::Upstream::Servers(views, Arc::new(api.clone()), dns::QueryRoom::default())
         });
         let memory = (reader.clone(), Arc::clone(&freshness));
-        let dns = answers::start(config, memory, behind, metrics, &layers.front).await?;
+        let datacenters = dns::Datacenters::default();
+        datacenters.link(&api, reader.clone(), metrics, tasks);
+        let dns = answers::start(
+            config,
+            memory,
+            (behind, datacenters),
+            metrics,
+            &layers.front,
+        )
+        .await?;
         return Ok(StateHandles {
             api,
             reader,
@@ -102,7 +115,14 @@ pub(super) async fn open(
     let others = client::other_servers(config, &membership.lan, metrics, &layers.middle);
     let api = Api::new(bounds, reader.clone(), raft.clone())
         .in_pools(Some(membership.clone()))
-        .beside(others);
+        .beside(others)
+        .across(&config.calls, metrics, &layers.middle);
+    if let (Some(wan), Some(_)) = (&membership.wan, &server.dns) {
+        server
+            .datacenters
+            .link(&api, reader.clone(), metrics, &layers.middle);
+        datacenters::follow(&server.datacenters, &api, wan, &layers.middle);
+    }
     limit_memory(api.capacity(), config);
     api.capacity().show(metrics);
     server.leader.get_or_init(|| api.clone());

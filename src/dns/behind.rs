@@ -2,13 +2,16 @@
 //!
 //! On a server that is how new the memory is: the leader tells. On a client agent it is also names:
 //! memory has those that clients have asked for, and servers tell of the others. On both it is the
-//! results of prepared queries, which the API selects.
+//! results of prepared queries, which the API selects, and the names of other datacenters.
 //!
 //! **Invariant**: an answer is made of memory and these replies, once everything that it lacked is known.
 
 use std::net::IpAddr;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock};
+use std::time::Duration;
 
+use futures_util::FutureExt as _;
+use futures_util::future::{self, OptionFuture};
 use smart_default::SmartDefault;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
@@ -17,9 +20,10 @@ use crate::api::methods::query::{ExecuteRequest, QueryInstances};
 use crate::api::turns::Turns;
 use crate::api::{Api, MethodError, Presence, ViewKey, Views, WantError};
 use crate::clock;
-use crate::types::{Consistency, RequestContext};
+use crate::types::{Consistency, Datacenter, RequestContext};
 
 use super::edns::Code;
+use super::foreign::{Datacenters, LIST_TIME};
 use super::settings::Settings;
 
 /// Most things that are asked for one query: names that a name may denote, and those in a chain of
@@ -29,6 +33,10 @@ const ASKED_MAX: usize = 16;
 const INSTANCES_MAX: i64 = 4_096;
 /// Most prepared queries that run at a time: they must leave room in the slow path for other names.
 const QUERIES_MAX: usize = 256;
+/// Further time for an answer that may need another datacenter.
+pub(super) const WAN_TIME: Duration = Duration::from_millis(900);
+/// Longest wait for one datacenter of a failover.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The source of the data that memory lacks.
 #[derive(Clone, Debug, Default)]
@@ -48,6 +56,9 @@ pub struct QueryRoom {
     turns: Turns,
     #[default(Arc::new(Semaphore::new(QUERIES_MAX)))]
     places: Arc<Semaphore>,
+    /// Places for the queries of other datacenters, which may be silent.
+    #[default(Arc::new(Semaphore::new(QUERIES_MAX / 2)))]
+    foreign_places: Arc<Semaphore>,
 }
 
 /// A fact that the upstream must give before a query can be answered.
@@ -64,6 +75,21 @@ pub enum LookupMiss {
     },
     /// The result of a prepared query.
     Query(Box<QueryCall>),
+    /// The list of the datacenters, on a client agent.
+    Datacenters,
+    /// Something that the views of another datacenter may not have.
+    Foreign(ForeignName),
+}
+
+/// A service or node of another datacenter.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ForeignName {
+    pub(super) datacenter: Datacenter,
+    pub(super) wanted: ViewKey,
+    /// Whether it is to be as new as the leader there knows it.
+    pub(super) fresh: bool,
+    /// Whether further datacenters may have to be asked after this one.
+    pub(super) is_failover: bool,
 }
 
 /// A request to run a prepared query.
@@ -71,6 +97,8 @@ pub enum LookupMiss {
 pub struct QueryCall {
     name: String,
     client: IpAddr,
+    /// The datacenter that has the query.
+    datacenter: Datacenter,
     /// This agent's node.
     agent: String,
     /// Whether the result is to be as new as the leader's state.
@@ -83,6 +111,7 @@ impl QueryCall {
         Self {
             name,
             client: client.to_canonical(),
+            datacenter: settings.datacenter.clone(),
             agent,
             fresh,
         }
@@ -91,6 +120,7 @@ impl QueryCall {
 
 /// The upstream's replies for one query.
 #[derive(Clone, Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a reply of its own")]
 pub struct UpstreamFacts {
     pub(super) names: Vec<(ViewKey, Presence)>,
     pub(super) leader: Leader,
@@ -100,6 +130,12 @@ pub struct UpstreamFacts {
     pub(super) has_run_query: bool,
     /// Its result; `None` if there is no such query.
     pub(super) query: Option<QueryInstances>,
+    /// Whether the servers have just listed the datacenters.
+    pub(super) has_datacenters: bool,
+    /// The replies of other datacenters.
+    foreign: Vec<(Datacenter, Self)>,
+    /// Whether this datacenter has failed to answer.
+    is_lost: bool,
 }
 
 /// Whether the leader was asked.
@@ -120,16 +156,68 @@ impl UpstreamFacts {
             leader: Leader::Lost,
             alone: true,
             has_run_query: true,
+            has_datacenters: true,
             ..Self::default()
         }
+    }
+
+    /// Gives the replies of another datacenter.
+    pub(super) fn of(&self, datacenter: &Datacenter) -> &Self {
+        static NONE: LazyLock<UpstreamFacts> = LazyLock::new(UpstreamFacts::default);
+        let found = self.foreign.iter().find(|(name, _)| name == datacenter);
+        found.map_or(&NONE, |(_, facts)| facts)
+    }
+
+    /// Whether its datacenter has failed to answer, and is not asked again for this query.
+    pub(super) fn is_lost(&self) -> bool {
+        self.is_lost
+    }
+
+    /// Asks another datacenter for a name, and notes what that comes to.
+    async fn ask(&mut self, datacenters: &Datacenters, name: ForeignName, limit: Instant) {
+        let ForeignName {
+            datacenter,
+            wanted,
+            fresh,
+            is_failover,
+        } = name;
+        let limit = if is_failover {
+            limit.min(clock::now() + FAILOVER_TIMEOUT)
+        } else {
+            limit
+        };
+        let want = |wanted| datacenters.want(&datacenter, wanted, fresh, limit);
+        // The other spelling would be asked for next, which takes another round trip.
+        let other = OptionFuture::from(respelled(&wanted).filter(|_| !fresh).map(want));
+        let presence = tokio::select! {
+            biased;
+            presence = want(wanted.clone()) => presence,
+            never = other.then(|_| future::pending()) => never,
+        };
+        let mut facts = self.of(&datacenter).clone();
+        match presence {
+            Some(presence) => facts.names.push((wanted, presence)),
+            None if fresh => (facts.leader, facts.names) = (Leader::Lost, Vec::new()),
+            None => {
+                facts.is_lost = true;
+                // With `_` for `-` it may be in memory.
+                facts
+                    .names
+                    .extend(respelled(&wanted).map(|_| (wanted, Presence::Missing)));
+            }
+        }
+        self.foreign.retain(|(name, _)| *name != datacenter);
+        self.foreign.push((datacenter, facts));
     }
 }
 
 impl Upstream {
-    /// Makes an answer by `attempt`, which says what it lacks for one, asking for that until `limit`.
-    /// Fails with the extended error of the SERVFAIL.
+    /// Makes an answer by `attempt`, which says what it lacks for one, asking for that until `limit`,
+    /// and [`WAN_TIME`] longer where other datacenters may be asked. Fails with the extended error of
+    /// the SERVFAIL.
     pub(super) async fn settle<T>(
         &self,
+        datacenters: &Datacenters,
         limit: Instant,
         mut attempt: impl FnMut(&UpstreamFacts) -> Result<Option<T>, LookupMiss> + Send,
     ) -> Result<T, Code> {
@@ -137,30 +225,38 @@ impl Upstream {
             Self::Nobody => UpstreamFacts::alone(),
             Self::Leader(..) | Self::Servers(..) => UpstreamFacts::default(),
         };
+        let far = limit + WAN_TIME;
         for _ in 0..ASKED_MAX {
             match attempt(&known) {
                 Ok(answer) => return answer.ok_or(Code::NoReachableAuthority),
                 Err(LookupMiss::Freshness) => known.leader = self.catch_up(limit).await,
+                Err(LookupMiss::Datacenters) if datacenters.refresh(LIST_TIME, limit).await => {
+                    known.has_datacenters = true;
+                }
+                Err(LookupMiss::Datacenters) => return Err(Code::NotReady),
+                Err(LookupMiss::Foreign(name)) => known.ask(datacenters, name, far).await,
                 // Half of the time is kept for a stale result.
                 Err(LookupMiss::Query(call)) if call.fresh => {
                     let now = clock::now();
-                    match self.run(&call, now + (limit - now) / 2).await {
+                    match self.run(&call, now + (far - now) / 2).await {
                         Ok(result) => (known.has_run_query, known.query) = (true, result),
                         Err(_) => known.leader = Leader::Lost,
                     }
                 }
                 Err(LookupMiss::Query(call)) => {
-                    (known.has_run_query, known.query) = (true, self.run(&call, limit).await?);
+                    (known.has_run_query, known.query) = (true, self.run(&call, far).await?);
                 }
                 Err(LookupMiss::Name { wanted, fresh }) => {
-                    match self.want(wanted.clone(), fresh, limit).await {
+                    // From now on the name is answered at once, so its failover must be known too.
+                    let want = self.want(datacenters, wanted.clone(), fresh, limit);
+                    match datacenters.with_failovers(want, limit).await {
                         Ok(presence) => known.names.push((wanted, presence)),
                         Err(_) if fresh => {
                             known.leader = Leader::Lost;
                             known.names.clear();
                         }
                         // With `_` for `-` it may be in memory: then no server need be asked.
-                        Err(unanswered) if is_hyphenated(&wanted) => {
+                        Err(unanswered) if respelled(&wanted).is_some() => {
                             known.names.push((wanted, Presence::Missing));
                             return attempt(&known).ok().flatten().ok_or(unanswered);
                         }
@@ -178,13 +274,19 @@ impl Upstream {
         call: &QueryCall,
         limit: Instant,
     ) -> Result<Option<QueryInstances>, Code> {
-        let (api, QueryRoom { turns, places }) = match self {
+        let (api, room) = match self {
             Self::Nobody => return Ok(None),
             Self::Leader(api, room) => (api.get().ok_or(Code::NotReady)?, room),
             Self::Servers(_, api, room) => (&**api, room),
         };
-        let _place = places.try_acquire().map_err(|_| Code::NotReady)?;
+        let (places, failure) = if call.datacenter == *api.datacenter() {
+            (&room.places, Code::NotReady)
+        } else {
+            (&room.foreign_places, Code::NoReachableAuthority)
+        };
+        let _place = places.try_acquire().map_err(|_| failure)?;
         let context = RequestContext {
+            datacenter: Some(call.datacenter.clone()),
             consistency: if call.fresh {
                 Consistency::Default
             } else {
@@ -200,13 +302,15 @@ impl Upstream {
         request.source.ip = call.client.to_string().into();
         request.agent.node = call.agent.as_str().into();
         request.agent.datacenter = api.datacenter().as_str().into();
-        let result = api.execute(&context, &request, turns, |result, _| {
-            QueryInstances::new(result, false)
+        let own = api.translates().then(|| api.datacenter().clone());
+        let result = api.execute(&context, &request, &room.turns, move |result, _| {
+            let translates = own.is_some_and(|own| result.datacenter != own.as_str());
+            QueryInstances::new(result, translates)
         });
         match timeout_at(limit, result).await {
             Ok(Ok(instances)) => Ok(Some(instances)),
             Ok(Err(MethodError::Query(_))) => Ok(None),
-            Ok(Err(_)) | Err(_) => Err(Code::NotReady),
+            Ok(Err(_)) | Err(_) => Err(failure),
         }
     }
 
@@ -220,16 +324,17 @@ impl Upstream {
         Leader::Lost
     }
 
-    async fn want(&self, wanted: ViewKey, fresh: bool, limit: Instant) -> Result<Presence, Code> {
+    async fn want(
+        &self,
+        datacenters: &Datacenters,
+        wanted: ViewKey,
+        fresh: bool,
+        limit: Instant,
+    ) -> Result<Presence, Code> {
         let Self::Servers(views, ..) = self else {
             return Err(Code::NoReachableAuthority);
         };
-        let answer = if fresh {
-            timeout_at(limit, views.want_fresh(wanted)).await
-        } else {
-            timeout_at(limit, views.want(wanted)).await
-        };
-        match answer {
+        match timeout_at(limit, datacenters.read(views, wanted, fresh)).await {
             Ok(Ok(presence)) => Ok(presence),
             Ok(Err(WantError::Busy | WantError::Stopping)) => Err(Code::NoReachableAuthority),
             Ok(Err(WantError::Read(_) | WantError::Answer(_))) | Err(_) => Err(Code::NotReady),
@@ -237,7 +342,15 @@ impl Upstream {
     }
 }
 
-/// Whether it is a service that is also looked up with `_` in the place of each `-`.
-fn is_hyphenated(wanted: &ViewKey) -> bool {
-    matches!(wanted, ViewKey::Service(name) if name.as_str().contains('-'))
+/// Gives the service with `_` in the place of each `-`, which is looked up if this one is missing.
+fn respelled(wanted: &ViewKey) -> Option<ViewKey> {
+    match wanted {
+        ViewKey::Service(name) if name.as_str().contains('-') => name
+            .as_str()
+            .replace('-', "_")
+            .parse()
+            .ok()
+            .map(ViewKey::Service),
+        _ => None,
+    }
 }

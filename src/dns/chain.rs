@@ -8,7 +8,7 @@ use super::encode::rtype;
 use super::message::Message;
 use super::name::Name;
 use super::settings::Home;
-use super::subject::Subject;
+use super::subject::{Place as Named, Subject};
 use super::tools::{Context, Tools, fits_type};
 use super::{lookup, zone};
 
@@ -75,12 +75,20 @@ fn resolve(
         return nothing;
     };
     let zone_label = name.labels() - zone.labels;
-    match Subject::of(name, zone_label, settings) {
+    let (subject, place) = Subject::of(name, zone_label, settings);
+    // The resolver asks for a name that this catalog does not answer.
+    let is_answered_here = match place {
+        Named::Here => true,
+        Named::Unnamed => !settings.is_foreign,
+        Named::Elsewhere => false,
+    };
+    match subject {
         Subject::Address(ip) if fits_type(context.qtype, ip) => Step::Done {
             truncated: message
                 .address(spot.section, spot.owner, spot.ttl, ip)
                 .is_err(),
         },
+        _ if !is_answered_here => nothing,
         Subject::NameServer => {
             zone::put_server_addresses(context, tools, message, spot.section, spot.owner);
             nothing

@@ -67,7 +67,8 @@ pub struct SlowLimits {
     /// Queries being worked on. Default: 64.
     #[default(64)]
     pub concurrent_max: usize,
-    /// A query gets its answer or SERVFAIL within this. Default: 1 s.
+    /// A query gets its answer or SERVFAIL within this, or 0.9 s later if it may need another
+    /// datacenter. Default: 1 s.
     #[default(Duration::from_secs(1))]
     pub deadline: Duration,
 }

@@ -56,6 +56,8 @@ pub(crate) struct Row {
     pub(crate) stale: Count,
     /// Answers that leave instances out.
     pub(crate) partial: Count,
+    /// Answers of another datacenter in place of this one.
+    pub(crate) failed_over: Count,
     questions: [Count; TYPES.len()],
     answers: [Count; RCODES],
     times: [Count; BUCKETS],
@@ -122,7 +124,7 @@ impl Count {
 }
 
 impl Row {
-    /// Counts a question by type, and its answer if stale or partial. `add` is [`Count::add`] on a
+    /// Counts a question by type, and what is special about its answer. `add` is [`Count::add`] on a
     /// worker's row, else [`Count::add_shared`].
     pub(crate) fn asked(&self, asked: QuerySummary, add: impl Fn(&Count, u64)) {
         if let Some(count) = asked.qtype.and_then(|it| self.questions.get(place(it))) {
@@ -133,6 +135,9 @@ impl Row {
         }
         if asked.partial {
             add(&self.partial, 1);
+        }
+        if asked.failed_over {
+            add(&self.failed_over, 1);
         }
     }
 
@@ -221,6 +226,12 @@ impl Counters {
         show("dns_stale_answers", help, Figure::Sum(|row| &row.stale));
         let help = "Answers that leave instances out";
         show("dns_partial_answers", help, Figure::Sum(|row| &row.partial));
+        let help = "Answers from another datacenter, for a name with dns-failover";
+        show(
+            "dns_failover_answers",
+            help,
+            Figure::Sum(|row| &row.failed_over),
+        );
         let help = "Queries not answered: they had waited too long";
         show("dns_shed", help, Figure::Sum(|row| &row.shed));
         let help = "Messages that are no queries";
@@ -386,6 +397,7 @@ mod tests {
                     qtype: Some(rtype::SRV),
                     stale: true,
                     partial: true,
+                    failed_over: true,
                 },
                 Count::add,
             );

@@ -23,6 +23,10 @@ pub struct Freshness {
 }
 
 impl Freshness {
+    /// The greatest age: that of a server which has heard from no leader since its start. It is below the
+    /// default of `max_stale`, so that such a server keeps no query waiting for a leader.
+    pub const UNHEARD: Duration = Duration::from_secs(365 * 24 * 3_600);
+
     /// No state is loaded yet; this server counts as the leader until told otherwise.
     pub fn new() -> Self {
         Self::default()
@@ -57,7 +61,7 @@ impl Freshness {
 
     /// This server follows and heard from its leader `ago`.
     pub fn heard(&self, ago: Duration) {
-        let then = self.now().saturating_sub(millis(ago));
+        let then = self.now().saturating_sub(millis(ago.min(Self::UNHEARD)));
         self.heard.store(then, Ordering::Relaxed);
     }
 
@@ -103,6 +107,8 @@ mod tests {
         assert_eq!(freshness.age(), Duration::ZERO);
         freshness.heard(Duration::from_secs(6));
         assert!(freshness.age() >= Duration::from_secs(6));
+        freshness.heard(Duration::MAX);
+        assert!(freshness.age() < 2 * Freshness::UNHEARD);
         freshness.lead();
         assert_eq!(freshness.age(), Duration::ZERO);
         assert!(Freshness::fresh().is_loaded());

@@ -26,6 +26,8 @@ pub struct QuerySummary {
     pub stale: bool,
     /// Whether the answer leaves out instances of a service that would be in it but for a limit.
     pub partial: bool,
+    /// Whether another datacenter has answered, since the service has no eligible instance here.
+    pub failed_over: bool,
 }
 
 /// The engine's next step with a query.

@@ -487,9 +487,12 @@ pub(super) fn describe(
     })
 }
 
-/// The labels that name the service and the tags in a name of either form.
-pub(super) fn parts(name: &Name, labels: usize) -> (&[u8], Vec<&[u8]>) {
+/// The labels that name the service and, once asked for, the tags in a name of either form.
+pub(super) fn parts<'n>(
+    name: &'n Name,
+    labels: usize,
+) -> (&'n [u8], impl FnOnce() -> Vec<&'n [u8]>) {
     let labels = 0..labels;
     let form = Form::rfc2782(name, &labels).unwrap_or_else(|| Form::plain(name, &labels));
-    (form.service, form.tags())
+    (form.service, move || form.tags())
 }

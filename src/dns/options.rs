@@ -40,8 +40,6 @@ keys! {
             => key_with("alt_domain", |it| Some(domain(it.filled()?))).shown("DNSAltDomain"),
         /// The local datacenter.
         datacenter: Datacenter = datacenter,
-        /// Other datacenters that are known but cannot be reached: their names get SERVFAIL.
-        unreachable_datacenters: Vec<Datacenter>,
         /// This agent's node, which `ns.<zone>` falls back to.
         node_name: NodeName = node_name,
         /// TTL of the records of nodes.

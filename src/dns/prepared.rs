@@ -44,7 +44,8 @@ pub(super) fn answer(
     if !known.has_run_query
         && let Some(name) = query_name(name, labels)
     {
-        let fresh = tools.memory == Memory::Outdated;
+        let fresh = tools.memory == Memory::Outdated
+            || (context.settings.is_foreign && !context.settings.allow_stale);
         tools.lack = Some(LookupMiss::Query(Box::new(QueryCall::new(
             name,
             client,

@@ -13,7 +13,7 @@ use super::{chain, lookup, srv, zone};
 
 /// Answers the name of a service, whose first `labels` labels stand before the keyword. An
 /// `implied` keyword leaves SRV records only. `None`, with nothing written, where that takes too
-/// long for here.
+/// long for here, or where another datacenter is to answer.
 pub(super) fn answer(
     context: &Context<'_>,
     tools: &mut Tools,
@@ -29,6 +29,11 @@ pub(super) fn answer(
         }
         Some(put_found(context, tools, message, &found, implied))
     });
+    if matches!(outcome, Ok(None) | Err(Absence::Missing))
+        && tools.passes_on(lookup::parts(name, labels).0)
+    {
+        return None;
+    }
     let owner = || NameParts::end_of_question(name, labels);
     Some(match outcome {
         Ok(Some(truncated)) => zone::conclude(context, message, name, labels, truncated),

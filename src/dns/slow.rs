@@ -18,11 +18,12 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, oneshot};
 
-use super::behind::{Upstream, UpstreamFacts};
+use super::behind::{Upstream, UpstreamFacts, WAN_TIME};
 use super::config::SlowLimits;
 use super::counters::{Count, Counters};
 use super::desk::Memory;
 use super::edns::Code;
+use super::foreign::Datacenters;
 use super::freshness::Freshness;
 use super::handler::{ReceivedQuery, Transport};
 use super::options::Options;
@@ -68,6 +69,8 @@ pub struct Help {
     pub zones: StaticZones,
     /// The upstream, asked for data that memory lacks.
     pub behind: Upstream,
+    /// The other datacenters, asked for their names.
+    pub datacenters: Datacenters,
     /// The choices in force, which bound the answers of the zones.
     pub settings: Arc<ArcSwap<Settings>>,
     /// Tells when there is a first state to answer from.
@@ -83,6 +86,7 @@ impl From<StaticZones> for Help {
         Self {
             zones,
             behind: Upstream::Nobody,
+            datacenters: Datacenters::default(),
             settings: Arc::new(ArcSwap::from_pointee(settings)),
             freshness: Arc::new(Freshness::fresh()),
         }
@@ -163,7 +167,7 @@ async fn dispatch(mut jobs: mpsc::Receiver<Job>, pool: Arc<Pool>, tasks: Tasks) 
 
 impl Pool {
     async fn work(&self, job: Job) {
-        let deadline = job.since + self.deadline;
+        let deadline = job.since + self.deadline + WAN_TIME;
         let answer = tokio::time::timeout_at(deadline, self.ask(&job)).await;
         let answer = answer.unwrap_or(Err(Code::NoReachableAuthority));
         let answer = answer.unwrap_or_else(|unanswered| {
@@ -184,17 +188,22 @@ impl Pool {
     }
 
     async fn ask(&self, job: &Job) -> Result<Vec<u8>, Code> {
-        let working = self.working().await?;
-        let settings = self.help.settings.load_full();
-        let zones = &self.help.zones;
-        match zones.answer(&job.query, &job.received, &settings).await {
+        let from_zones = async {
+            let (_working, settings) = (self.working().await?, self.help.settings.load_full());
+            Ok(self
+                .help
+                .zones
+                .answer(&job.query, &job.received, &settings)
+                .await)
+        };
+        let from_zones = tokio::time::timeout_at(job.since + self.deadline, from_zones).await;
+        match from_zones.map_err(|_| Code::NoReachableAuthority)?? {
             Answer::Made(answer) => return Ok(answer),
             Answer::Failed => return Err(Code::NoReachableAuthority),
             Answer::NotCovered => {}
         }
         // A tenth of the time is kept to answer from memory if the upstream is late.
         let limit = job.since + self.deadline * 9 / 10;
-        drop(working);
         self.help.freshness.loaded_by(limit).await;
         let mut working = Some(self.working().await?);
         let attempt = |known: &UpstreamFacts| {
@@ -203,12 +212,17 @@ impl Pool {
             working = None;
             answer
         };
-        let (answer, asked) = self.help.behind.settle(limit, attempt).await?;
+        let (answer, asked) = self
+            .help
+            .behind
+            .settle(&self.help.datacenters, limit, attempt)
+            .await?;
         let row = match job.received.transport {
             Transport::Udp => &self.counters.slow,
             Transport::Tcp => &self.counters.tcp,
         };
         row.stale.add_shared(u64::from(asked.stale));
+        row.failed_over.add_shared(u64::from(asked.failed_over));
         Ok(answer)
     }
 

@@ -16,8 +16,6 @@ pub(super) enum Subject {
     Empty,
     /// No name of any form.
     Missing,
-    /// A name of a datacenter that is known but cannot be reached.
-    Unreachable,
     /// `<hex>.addr`.
     Address(IpAddr),
     /// `<node>.node`: the first labels, joined with dots.
@@ -53,41 +51,50 @@ enum Keyword {
 }
 
 /// The datacenter that the labels after the keyword name.
-enum Place {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Place {
+    /// None: it is this one, and the name of a service may fail over.
+    Unnamed,
     Here,
-    Unreachable,
-    Unknown,
+    /// Another one, which may not exist. Its label stands before the zone.
+    Elsewhere,
 }
 
 impl Subject {
-    /// Reads `name`, whose labels from `zone_label` on are a zone of the catalog.
-    pub(super) fn of(name: &Name, zone_label: usize, settings: &Settings) -> Self {
-        match last_keyword(name, zone_label) {
-            None => without_keyword(name, zone_label, settings),
-            Some((label, Keyword::Address)) => address(name, label, zone_label, settings),
-            Some((label, Keyword::Implied)) => {
-                let labels = label + 1;
-                match place(name, labels, zone_label, settings) {
-                    Place::Here => Self::Service {
-                        labels,
-                        implied: true,
-                    },
-                    Place::Unreachable => Self::Unreachable,
-                    Place::Unknown => Self::Missing,
-                }
+    /// Reads `name`, whose labels from `zone_label` on are a zone of the catalog. Also tells the
+    /// datacenter in which to look.
+    pub(super) fn of(name: &Name, zone_label: usize, settings: &Settings) -> (Self, Place) {
+        let (first, subject) = match last_keyword(name, zone_label) {
+            None => return (without_keyword(name, zone_label, settings), Place::Unnamed),
+            Some((label, Keyword::Address)) => {
+                return (address(name, label, zone_label, settings), Place::Unnamed);
             }
-            Some((labels, keyword)) => match place(name, labels + 1, zone_label, settings) {
-                Place::Unknown => Self::Missing,
-                _ if keyword == Keyword::Unbuilt => Self::Missing,
-                Place::Here | Place::Unreachable if labels == 0 => Self::Empty,
-                Place::Unreachable => Self::Unreachable,
-                Place::Here if keyword == Keyword::Node => Self::Node { labels },
-                Place::Here if keyword == Keyword::Query => Self::Query { labels },
-                Place::Here => Self::Service {
+            Some((_, Keyword::Unbuilt)) => return (Self::Missing, Place::Unnamed),
+            Some((label, Keyword::Implied)) => (
+                label + 1,
+                Self::Service {
+                    labels: label + 1,
+                    implied: true,
+                },
+            ),
+            Some((0, _)) => (1, Self::Empty),
+            Some((labels, Keyword::Node)) => (labels + 1, Self::Node { labels }),
+            Some((labels, Keyword::Query)) => (labels + 1, Self::Query { labels }),
+            Some((labels, Keyword::Service)) => (
+                labels + 1,
+                Self::Service {
                     labels,
                     implied: false,
                 },
-            },
+            ),
+        };
+        match zone_label - first {
+            0 => (subject, Place::Unnamed),
+            1 if name.label(first) == settings.datacenter.as_str().as_bytes() => {
+                (subject, Place::Here)
+            }
+            1 => (subject, Place::Elsewhere),
+            _ => (Self::Missing, Place::Unnamed),
         }
     }
 
@@ -98,9 +105,7 @@ impl Subject {
             Self::NameServer | Self::Node { .. } | Self::Service { .. } | Self::Query { .. } => {
                 true
             }
-            Self::Apex | Self::Empty | Self::Missing | Self::Unreachable | Self::Address(_) => {
-                false
-            }
+            Self::Apex | Self::Empty | Self::Missing | Self::Address(_) => false,
         }
     }
 }
@@ -119,7 +124,7 @@ pub(super) enum Flaw {
 }
 
 impl Flaw {
-    /// Why `name` is [`Subject::Missing`].
+    /// Why `name` is [`Subject::Missing`], or is of an unknown datacenter.
     pub(super) fn of(name: &Name, zone_label: usize, settings: &Settings) -> Self {
         let Some((label, keyword)) = last_keyword(name, zone_label) else {
             return Self::Doubled;
@@ -130,10 +135,8 @@ impl Flaw {
         }
         match keyword {
             Keyword::Address => Self::Address,
-            _ if matches!(place(name, first, zone_label, settings), Place::Unknown) => {
-                Self::Datacenter
-            }
-            _ => Self::Unbuilt,
+            Keyword::Unbuilt => Self::Unbuilt,
+            _ => Self::Datacenter,
         }
     }
 }
@@ -154,20 +157,6 @@ fn keyword(label: &[u8]) -> Option<Keyword> {
         [b'_', ..] => Some(Keyword::Implied),
         _ => None,
     }
-}
-
-fn place(name: &Name, first: usize, zone_label: usize, settings: &Settings) -> Place {
-    match zone_label - first {
-        0 => Place::Here,
-        1 if name.label(first) == settings.datacenter.as_str().as_bytes() => Place::Here,
-        1 if is_unreachable(name.label(first), settings) => Place::Unreachable,
-        _ => Place::Unknown,
-    }
-}
-
-fn is_unreachable(label: &[u8], settings: &Settings) -> bool {
-    let mut others = settings.unreachable_datacenters.iter();
-    others.any(|datacenter| datacenter.as_str().as_bytes() == label)
 }
 
 /// Any label could stand above `<hex>.addr.<label>`, so all of these names exist, but a zone within
@@ -216,9 +205,16 @@ mod tests {
     use super::super::options::Options;
     use super::*;
 
+    /// Gives the subject where no other datacenter is known.
     fn subject(text: &str) -> Subject {
-        let mut options = Options::new("dc1".parse().unwrap(), "n1".parse().unwrap());
-        options.unreachable_datacenters = vec!["dc2".parse().unwrap()];
+        match placed(text) {
+            (_, Place::Elsewhere) => Subject::Missing,
+            (subject, _) => subject,
+        }
+    }
+
+    fn placed(text: &str) -> (Subject, Place) {
+        let options = Options::new("dc1".parse().unwrap(), "n1".parse().unwrap());
         let settings = Settings::new(options).unwrap();
         let mut name = Name::default();
         name.read(&wire_from_text(text, 255).unwrap()).unwrap();
@@ -251,13 +247,31 @@ mod tests {
     }
 
     #[test]
-    fn only_the_local_and_unreachable_datacenters_are_known() {
-        assert_eq!(subject("web.service.dc9.consul"), Subject::Missing);
-        assert_eq!(subject("web.service.dc2.consul"), Subject::Unreachable);
-        assert_eq!(subject("_web._tcp.dc2.consul"), Subject::Unreachable);
-        assert_eq!(subject("web.service.a.dc1.consul"), Subject::Missing);
-        assert_eq!(subject("service.dc2.consul"), Subject::Empty);
-        assert_eq!(subject("service.dc9.consul"), Subject::Missing);
+    fn one_label_before_the_zone_names_the_datacenter() {
+        assert_eq!(
+            placed("web.service.consul"),
+            (service(1, false), Place::Unnamed)
+        );
+        assert_eq!(
+            placed("web.service.DC1.consul"),
+            (service(1, false), Place::Here)
+        );
+        assert_eq!(
+            placed("web.service.dc2.consul"),
+            (service(1, false), Place::Elsewhere)
+        );
+        assert_eq!(
+            placed("_web._tcp.dc2.consul"),
+            (service(2, true), Place::Elsewhere)
+        );
+        assert_eq!(
+            placed("service.dc2.consul"),
+            (Subject::Empty, Place::Elsewhere)
+        );
+        assert_eq!(
+            placed("web.service.a.dc1.consul"),
+            (Subject::Missing, Place::Unnamed)
+        );
     }
 
     #[test]
@@ -294,8 +308,7 @@ mod tests {
     #[test]
     fn a_name_without_form_has_a_flaw() {
         let flaw = |text: &str| {
-            let mut options = Options::new("dc1".parse().unwrap(), "n1".parse().unwrap());
-            options.unreachable_datacenters = vec!["dc2".parse().unwrap()];
+            let options = Options::new("dc1".parse().unwrap(), "n1".parse().unwrap());
             let settings = Settings::new(options).unwrap();
             let mut name = Name::default();
             name.read(&wire_from_text(text, 255).unwrap()).unwrap();

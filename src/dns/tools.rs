@@ -10,16 +10,18 @@ use std::sync::Arc;
 
 use prometheus_client::metrics::counter::Counter;
 
-use crate::api::{Presence, ViewKey};
+use crate::api::{Absent, Presence, ViewKey};
 use crate::store::Reader;
 use crate::store::catalog::index::{NodeView, ServiceView};
 use crate::store::catalog::state::AddressOwner;
+use crate::types::{Datacenter, Failover};
 
 use super::behind::{LookupMiss, UpstreamFacts};
 use super::cache::{Cache, View};
 use super::compress::Place;
 use super::edns::Code;
 use super::encode::{Rcode, rtype};
+use super::foreign::Datacenters;
 use super::name::{DottedName, Name};
 use super::random::Random;
 use super::reminders::{Reminders, Teller};
@@ -58,6 +60,27 @@ pub(super) struct Tools {
     pub(super) torn: bool,
     /// The query, where it may be needed again.
     pub(super) query: Vec<u8>,
+    /// Names that a partial catalog lacks because they do not exist.
+    pub(super) absent: Option<Absent>,
+    /// Tells which names fail over.
+    pub(super) datacenters: Datacenters,
+    pub(super) when_empty: WhenEmpty,
+    /// The datacenter that has answered in place of this one.
+    pub(super) failed_over: Option<Datacenter>,
+}
+
+/// What becomes of the name of a service without eligible instances.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) enum WhenEmpty {
+    /// The answer says that there are none.
+    #[default]
+    Deny,
+    /// It is passed on if it has a failover.
+    FailOver,
+    /// It is passed on: this datacenter is one of a failover.
+    PassOn,
+    /// It was passed on, to these datacenters if it had a failover.
+    Passed(Option<Failover>),
 }
 
 /// How complete the catalog in memory is.
@@ -167,6 +190,10 @@ impl Tools {
             lack: None,
             torn: false,
             query: Vec::new(),
+            absent: None,
+            datacenters: Datacenters::default(),
+            when_empty: WhenEmpty::Deny,
+            failed_over: None,
             catalog,
             services: Cache::new(random.next()),
             nodes: Cache::new(random.next()),
@@ -273,6 +300,11 @@ impl Tools {
     #[cold]
     fn miss(&mut self, wanted: Option<ViewKey>) {
         let Some(wanted) = wanted else { return };
+        if self.memory == Memory::Partial
+            && self.absent.as_ref().is_some_and(|it| it.holds(&wanted))
+        {
+            return;
+        }
         let mut known = self.known.iter();
         match known.find(|(known, _)| *known == wanted) {
             Some((_, Presence::Missing)) => {}
@@ -284,10 +316,30 @@ impl Tools {
         }
     }
 
+    /// Whether another datacenter is to answer for a service that has no eligible instance here.
+    #[cold]
+    pub(super) fn passes_on(&mut self, service: &[u8]) -> bool {
+        let failover = match self.when_empty {
+            _ if self.lack.is_some() => return false,
+            WhenEmpty::Deny | WhenEmpty::Passed(_) => return false,
+            WhenEmpty::PassOn => None,
+            WhenEmpty::FailOver => match self.datacenters.failover(service) {
+                None => return false,
+                failover => failover,
+            },
+        };
+        self.when_empty = WhenEmpty::Passed(failover);
+        true
+    }
+
     /// Resets the notes for a new query; `known` holds the upstream's replies for it.
     pub(super) fn begin(&mut self, query: &[u8], known: Option<&UpstreamFacts>) {
         self.lack = None;
         self.torn = false;
+        self.stale = false;
+        self.is_partial = false;
+        self.portion = None;
+        self.failed_over = None;
         if self.memory != Memory::Whole {
             self.memory = Memory::Partial;
             self.query.clear();

@@ -66,6 +66,7 @@ impl Handler for Stale {
             qtype: Some(33),
             stale: false,
             partial: false,
+            failed_over: false,
         };
         Reply::Slow
     }

@@ -9,6 +9,7 @@ use itertools::izip;
 
 use crate::client::dig;
 use crate::clock;
+use crate::types::Datacenter;
 
 use super::super::answer::{Responder, Sources};
 use super::super::batch::OCTETS_MAX;
@@ -56,14 +57,18 @@ const CLIENTS: [Client; 3] = [
     },
 ];
 
-/// Asks as each kind of client would.
-pub(super) async fn ask_all(sources: &Sources, help: &Help, question: &Question) -> Vec<Vec<u8>> {
+/// Asks as each kind of client would. Also gives the datacenter that answers in place of this one.
+pub(super) async fn ask_all(
+    sources: &Sources,
+    help: &Help,
+    question: &Question,
+) -> (Vec<Vec<u8>>, Option<Datacenter>) {
     let mut responder = Responder::new(sources.clone());
     let mut replies = Vec::with_capacity(CLIENTS.len());
     for client in &CLIENTS {
         replies.push(ask(&mut responder, help, question, client).await);
     }
-    replies
+    (replies, responder.failed_over().cloned())
 }
 
 /// From the worker to the slow path, as a query goes; empty where that would be SERVFAIL.
@@ -101,7 +106,10 @@ async fn ask(
             Reply::Drop => Ok(None),
             Reply::Slow => responder.lacks().map_or(Ok(None), Err),
         };
-    let settled = help.behind.settle(clock::now() + ASK, attempt).await;
+    let settled = help
+        .behind
+        .settle(&help.datacenters, clock::now() + ASK, attempt)
+        .await;
     settled.unwrap_or_default()
 }
 

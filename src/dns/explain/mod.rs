@@ -9,6 +9,7 @@
 //! change of the catalog between the parts shows as a difference between them, never as a failure.
 
 mod answers;
+mod elsewhere;
 mod instances;
 mod rule;
 
@@ -139,8 +140,12 @@ impl Explainer {
             reminders: None,
             ..self.sources.clone()
         };
-        let settings = sources.settings.load_full();
+        // First, so that what they ask servers for is in memory then.
+        let (replies, failed_over) = answers::ask_all(&sources, &self.help, question).await;
         let name = question.name();
+        let failover = elsewhere::failover(&sources, &name, failed_over.as_ref());
+        let sources = elsewhere::sources(&sources, &name, &replies, failed_over).unwrap_or(sources);
+        let settings = sources.settings.load_full();
         let context = Context {
             settings: &settings,
             qtype: question.qtype(),
@@ -148,9 +153,8 @@ impl Explainer {
             answers_max: usize::MAX,
             scan_max: usize::MAX,
         };
-        // First, so that what they ask servers for is in memory then.
-        let replies = answers::ask_all(&sources, &self.help, question).await;
         let mut tools = Tools::new(sources.catalog.clone(), sources.unencodable.clone(), None);
+        tools.datacenters = sources.datacenters.clone();
         let state = sources.catalog.state();
         let loaded = sources.freshness.is_loaded().then_some(&*state.catalog);
         let mut rule = rule::find(&context, &mut tools, loaded, &name);
@@ -173,11 +177,17 @@ impl Explainer {
             ttl => ttl,
         };
         let mut notes = rule.notes;
+        notes.extend(failover);
         if sources.unencodable.get() > 0 {
             notes.push("records that no message can carry were left out".to_owned());
         }
         notes.extend(staleness(&sources, &settings));
-        if !sources.catalog.is_whole() {
+        if settings.is_foreign {
+            notes.push(format!(
+                "all of this is what servers of {} have told",
+                settings.datacenter
+            ));
+        } else if !sources.catalog.is_whole() {
             notes.push(PARTIAL.to_owned());
         }
         Explanation {

@@ -14,7 +14,7 @@ use super::super::name::{DottedName, Name};
 use super::super::prepared;
 use super::super::reverse::{self, Reverse};
 use super::super::settings::{Home, Settings, Zone};
-use super::super::subject::{Flaw, Subject};
+use super::super::subject::{Flaw, Place, Subject};
 use super::super::tools::{Context, Tools};
 use super::answers::{ASK, ASKER};
 use super::{Ttl, cut};
@@ -104,7 +104,20 @@ fn below_zone(
 ) -> Rule {
     let settings = context.settings;
     let zone_label = name.labels() - zone.labels;
-    match (Subject::of(name, zone_label, settings), state) {
+    let subject = match Subject::of(name, zone_label, settings) {
+        (_, Place::Elsewhere) if !tools.datacenters.knows(name.label(zone_label - 1)) => {
+            Subject::Missing
+        }
+        (
+            Subject::Node { .. } | Subject::Service { .. } | Subject::Query { .. },
+            Place::Elsewhere,
+        ) => {
+            let meaning = "what that datacenter knows cannot be asked, and NXDOMAIN would be a lie";
+            return Rule::new("unreachable datacenter", meaning);
+        }
+        (subject, _) => subject,
+    };
+    match (subject, state) {
         (Subject::Apex, _) => {
             let rule = Rule::new("apex", "the zone itself: SOA and NS, nothing else");
             match context.qtype {
@@ -130,10 +143,6 @@ fn below_zone(
             };
             Rule::new(word, complaint(flaw, settings)).with_negative_ttl(settings)
         }
-        (Subject::Unreachable, _) => Rule::new(
-            "unreachable datacenter",
-            "what that datacenter knows cannot be asked, and NXDOMAIN would be a lie",
-        ),
         (Subject::Address(ip), _) => {
             let meaning = format!("the address {ip}, which is the name itself");
             Rule::new("addr", meaning).with_node_ttl(settings)
@@ -297,7 +306,7 @@ fn missing_service(
 ) -> Rule {
     let (service, tags) = lookup::parts(name, labels);
     let service = text_of(service);
-    let tags: Vec<String> = tags.into_iter().map(text_of).collect();
+    let tags: Vec<String> = tags().into_iter().map(text_of).collect();
     let found = service.parse().ok().and_then(|name| state.service(&name));
     let Some(entry) = found else {
         let meaning = format!("no service named {service:?} is registered");

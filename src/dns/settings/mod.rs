@@ -86,7 +86,7 @@ pub(super) struct TtlEntry<'a> {
 }
 
 /// Checked choices, ready for use. See [`Options`] for what each means.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 #[expect(
     clippy::struct_excessive_bools,
     reason = "each is a configuration key of its own"
@@ -99,7 +99,8 @@ pub struct Settings {
     slow_zones: HashSet<Box<[u8]>>,
     slow_labels_max: Option<usize>,
     pub(super) datacenter: Datacenter,
-    pub(super) unreachable_datacenters: Vec<Datacenter>,
+    /// Whether that is another datacenter than this agent's.
+    pub(super) is_foreign: bool,
     /// The datacenter's label with its length octet.
     pub(super) datacenter_label: Box<[u8]>,
     /// This agent's node, in the form that the catalog looks up.
@@ -162,7 +163,7 @@ impl Settings {
             slow_labels_max: slow_zones.iter().map(|wire| count_labels(wire)).max(),
             slow_zones,
             datacenter: options.datacenter,
-            unreachable_datacenters: options.unreachable_datacenters,
+            is_foreign: false,
             datacenter_label,
             node_folded: options.node_name.folded(),
             node_ttl: seconds("dns_config.node_ttl", options.node_ttl)?,
@@ -189,6 +190,30 @@ impl Settings {
             edns_size: options.edns_size,
             recursion_available: options.recursion_available,
         })
+    }
+
+    /// Gives the same choices for the names of another datacenter; `None` if those would be too long.
+    pub(super) fn of_datacenter(&self, datacenter: &Datacenter) -> Option<Self> {
+        let datacenter_label = label(datacenter.as_str());
+        let zone = |zone: &Zone| {
+            let zone = Zone::of_catalog(zone.wire.clone(), &datacenter_label);
+            (ADDRESS_LABELS_OCTETS + zone.names_end.len() <= NAME_OCTETS_MAX).then_some(zone)
+        };
+        Some(Self {
+            catalog_zones: self.catalog_zones.iter().map(zone).collect::<Option<_>>()?,
+            datacenter: datacenter.clone(),
+            is_foreign: true,
+            datacenter_label,
+            ..self.clone()
+        })
+    }
+
+    /// Finds the zone that has the name of `zone`, which is one of other settings.
+    pub(super) fn same_zone(&self, zone: &Zone) -> &Zone {
+        match &*self.catalog_zones {
+            [_, alternative] if alternative.wire == zone.wire => alternative,
+            _ => self.primary(),
+        }
     }
 
     /// Octets of the largest datagram to `client`, which takes `accepted`: 512 where it has said
@@ -265,14 +290,9 @@ impl Settings {
                 zone.wire
                     .split_last()
                     .is_some_and(|(_, wire)| wire == labels)
-                    && !self.is_known_datacenter_wire(labels)
+                    && *self.datacenter_label != *labels
             })
         })
-    }
-
-    fn is_known_datacenter_wire(&self, labels: &[u8]) -> bool {
-        let is = |datacenter: &Datacenter| *label(datacenter.as_str()) == *labels;
-        *self.datacenter_label == *labels || self.unreachable_datacenters.iter().any(is)
     }
 
     /// TTL of the service whose name in lower case this is, in seconds.

@@ -607,6 +607,7 @@ mod rfc8914 {
             qtype: Some(33),
             stale,
             partial: false,
+            failed_over: false,
         };
         assert_eq!(counted(&mut world, "web.service.consul", "SRV"), srv(false));
         assert_eq!(counted(&mut world, "example.org", "SRV"), srv(false));
@@ -676,23 +677,27 @@ mod rfc8914 {
                 "{name} {qtype}"
             );
         }
-        let missing = world.ask(&ask("web.service.dc9.consul", "A"));
-        assert_eq!(missing.rcode(), ResponseCode::NXDomain);
+        // Which datacenters there are is not known yet.
+        let elsewhere = ask("web.service.dc9.consul", "A");
+        assert_eq!(
+            world.ask_alone(&elsewhere.octets()).errors(),
+            [(14, String::new())]
+        );
         world.sources.freshness.set_loaded();
+        assert_eq!(world.ask(&elsewhere).rcode(), ResponseCode::NXDomain);
         assert_eq!(world.ask(&ask("n1.node.consul", "A")).answers().len(), 1);
     }
 
     #[test]
     fn an_unreachable_datacenter_is_no_nxdomain() {
-        let mut world = World::with(|options| {
-            options.unreachable_datacenters = vec!["dc2".parse().unwrap()];
-        });
+        let mut world = World::new();
+        world.sources.datacenters.set(["dc2".parse().unwrap()]);
         for name in [
             "web.service.DC2.consul",
             "n1.node.dc2.consul",
             "_web._tcp.dc2.consul",
         ] {
-            let answer = world.ask(&ask(name, "SRV"));
+            let answer = world.ask_alone(&ask(name, "SRV").octets());
             assert_eq!(answer.rcode(), ResponseCode::ServFail);
             assert_eq!(answer.errors()[0].0, 22);
             assert!(answer.is_authoritative() && answer.authorities().is_empty());

@@ -15,9 +15,9 @@ fn zoo() -> World {
     let mut world = World::with(|options| {
         options.alt_domain = Some("alt.example".to_owned());
         options.enable_truncate = true;
-        options.unreachable_datacenters = vec!["dc2".parse().unwrap()];
         options.slow_zones = vec!["static.example".to_owned()];
     });
+    world.sources.datacenters.set(["dc2".parse().unwrap()]);
     world
         .node_with("n1", "10.0.0.1", |node| {
             node.meta = meta(&[("rack", "7"), ("a=b", "`c")]);

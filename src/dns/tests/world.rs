@@ -218,6 +218,7 @@ impl World {
         let (writer, catalog) = open_server();
         let settings = Settings::new(options.clone()).unwrap();
         let sources = Sources {
+            datacenters: crate::dns::Datacenters::default(),
             catalog,
             settings: Arc::new(ArcSwap::from_pointee(settings)),
             freshness: Arc::new(Freshness::fresh()),

@@ -272,7 +272,10 @@ fn the_wan_pool_has_servers_of_both_kinds_and_nobody_else() {
         consul_server("s1.dc1"),
         herald_server("h1.dc2").with("dc", "dc2"),
     ] {
-        assert_eq!(verdict(&Wan, &somebody), Ok(()));
+        assert_eq!(
+            verdict(&Wan::new("dc1".parse().unwrap()), &somebody),
+            Ok(())
+        );
     }
     for somebody in [
         consul_client("c1"),
@@ -280,8 +283,17 @@ fn the_wan_pool_has_servers_of_both_kinds_and_nobody_else() {
         consul_server("c1").with("port", "x"),
     ] {
         let expected = "Member 'c1' is not a server";
-        assert_eq!(verdict(&Wan, &somebody), Err(expected.to_owned()));
-        assert_eq!(verdict(&Wan, &somebody.now(State::Left)), Ok(()));
+        assert_eq!(
+            verdict(&Wan::new("dc1".parse().unwrap()), &somebody),
+            Err(expected.to_owned())
+        );
+        assert_eq!(
+            verdict(
+                &Wan::new("dc1".parse().unwrap()),
+                &somebody.now(State::Left)
+            ),
+            Ok(())
+        );
     }
 }
 
@@ -289,6 +301,29 @@ fn the_wan_pool_has_servers_of_both_kinds_and_nobody_else() {
 fn an_open_pool_lets_everybody_in() {
     assert_eq!(
         verdict(&Open, &consul_server("s1").with("dc", "dc2")),
+        Ok(())
+    );
+}
+
+#[test]
+fn a_second_cluster_of_this_name_is_not_joined_once_the_own_one_is_known() {
+    let rules = Wan::new("dc1".parse().unwrap());
+    let (own, new, consul) = (
+        herald_server("own.dc1"),
+        herald_server("new.dc1"),
+        consul_server("c.dc1"),
+    );
+    let all = [&own, &new, &consul].map(Somebody::candidate);
+    assert_eq!(rules.may_join(&all), Ok(()));
+    rules.know_cluster(|node| node != "own");
+    let refusal = rules.may_join(&all).unwrap_err().0;
+    let expected = "another cluster has the name of this datacenter, 'dc1': 'new.dc1' at 10.0.0.9:8301, 'c.dc1' at 10.0.0.9:8301";
+    assert_eq!((&*refusal, rules.obstacles(&all)), (expected, vec![1, 2]));
+    // A new server of this cluster may come to the WAN pool first.
+    assert_eq!(rules.may_merge(&all[..2]), Ok(()));
+    assert!(rules.may_merge(&all).is_err());
+    assert_eq!(
+        rules.may_join(&[consul.now(State::Dead).candidate()]),
         Ok(())
     );
 }

@@ -3,9 +3,11 @@
 //!
 //! `question` decodes, `subject` reads the name, `service`, `node`, `zone` and `reverse` say which
 //! records there are, `encode` writes them over the query. Nothing here locks, allocates (once the
-//! names asked are known) or waits.
+//! names asked are known) or waits. `elsewhere` has another datacenter's views answer.
 //!
 //! **Invariant**: an accepted query always gets a reply.
+
+mod elsewhere;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,11 +16,13 @@ use arc_swap::ArcSwap;
 use prometheus_client::metrics::counter::Counter;
 
 use crate::store::Reader;
+use crate::types::Datacenter;
 
 use super::behind::{Leader, LookupMiss, UpstreamFacts};
 use super::compress::NameParts;
 use super::edns::{Code, Edns, Text};
 use super::encode::{Conclusion, Rcode, rtype};
+use super::foreign::{Datacenters, Sites};
 use super::freshness::Freshness;
 use super::handler::{self, Handler, ReceivedQuery, Reply, Transport};
 use super::message::Message;
@@ -27,8 +31,8 @@ use super::prepared::{self, QueryQuestion};
 use super::question::{CLASS_ANY, CLASS_IN, HEADER_OCTETS, Packet, Query, QuestionBuffers, decode};
 use super::reminders::Reminders;
 use super::settings::{Home, Settings, Zone};
-use super::subject::Subject;
-use super::tools::{Client, Context, Memory, Tools, Verdict};
+use super::subject::{Place, Subject};
+use super::tools::{Client, Context, Memory, Tools, Verdict, WhenEmpty};
 use super::{node, reverse, service, zone};
 
 /// Time without word from a leader after which answers are marked as stale.
@@ -43,6 +47,8 @@ const SCAN_MAX: usize = 512;
 pub struct Sources {
     /// The catalog.
     pub catalog: Reader,
+    /// The other datacenters.
+    pub datacenters: Datacenters,
     /// The choices in force; a reload stores new ones.
     pub settings: Arc<ArcSwap<Settings>>,
     /// How far the catalog may lag behind.
@@ -63,20 +69,30 @@ pub struct Responder {
     asked: QuestionBuffers,
     last: handler::QuerySummary,
     tools: Tools,
+    sites: Sites,
 }
 
 impl Responder {
     /// A responder that has met no name yet.
     pub fn new(sources: Sources) -> Self {
         let settings = sources.settings.load_full();
+        let sites = Sites::new(sources.datacenters.clone(), sources.unencodable.clone());
+        let mut tools = Tools::new(sources.catalog, sources.unencodable, sources.reminders);
+        tools.datacenters = sources.datacenters;
         Self {
             newest: arc_swap::Cache::new(sources.settings),
             settings,
             freshness: sources.freshness,
             asked: QuestionBuffers::default(),
             last: handler::QuerySummary::default(),
-            tools: Tools::new(sources.catalog, sources.unencodable, sources.reminders),
+            tools,
+            sites,
         }
+    }
+
+    /// Gives the datacenter that has answered the last query in place of this one.
+    pub(super) fn failed_over(&self) -> Option<&Datacenter> {
+        self.tools.failed_over.as_ref()
     }
 
     /// `known` is what the slow path has learned; `None` on a worker, which leaves to that path what
@@ -91,7 +107,9 @@ impl Responder {
             // TTLs are kept beside the slots.
             self.settings = Arc::clone(self.newest.load());
             self.tools.services.clear();
+            self.sites.clear();
         }
+        self.sites.renew();
         let settings = &*self.settings;
         let zone = settings.primary();
         self.last = handler::QuerySummary::default();
@@ -121,10 +139,11 @@ impl Responder {
                     octets_max,
                     known,
                 };
-                let reply = exchange.reply(&mut self.tools, buffer);
+                let reply = exchange.reply(&mut self.tools, &mut self.sites, buffer);
                 let reply = exchange.complete(&mut self.tools, buffer, reply);
                 self.last.stale = self.tools.stale;
                 self.last.partial = self.tools.is_partial;
+                self.last.failed_over = self.tools.failed_over.is_some();
                 reply
             }
         }
@@ -186,10 +205,7 @@ struct Exchange<'a> {
 }
 
 impl Exchange<'_> {
-    fn reply(&self, tools: &mut Tools, buffer: &mut [u8]) -> Reply {
-        tools.stale = false;
-        tools.is_partial = false;
-        tools.portion = None;
+    fn reply(&self, tools: &mut Tools, sites: &mut Sites, buffer: &mut [u8]) -> Reply {
         // RFC 6891 §6.1.3: "If a responder does not implement the VERSION level of the request,
         // then it MUST respond with RCODE=BADVERS."
         if self.edns.is_some_and(|edns| edns.version > 0) {
@@ -201,7 +217,7 @@ impl Exchange<'_> {
         match self.settings.home(self.name) {
             Home::Outside => self.refuse(buffer, Rcode::Refused),
             Home::Slow => Reply::Slow,
-            Home::Catalog(zone) => self.answer_catalog(tools, buffer, zone),
+            Home::Catalog(zone) => self.answer_catalog(tools, sites, buffer, zone),
             Home::Reverse(zone) => self.answer_reverse(tools, buffer, zone),
         }
     }
@@ -221,7 +237,7 @@ impl Exchange<'_> {
             return Reply::Slow;
         }
         // It stays unknown whether the name exists: SERVFAIL, never NXDOMAIN.
-        tools.lack = None;
+        (tools.lack, tools.stale) = (None, false);
         let mut message = self.message(buffer, self.settings.primary());
         let verdict = Verdict::failed(Code::NotReady);
         self.conclude(tools, &mut message, verdict, Duration::ZERO)
@@ -232,9 +248,41 @@ impl Exchange<'_> {
         Reply::Send(message.finish(refusal(rcode), self.edns, &[]))
     }
 
-    fn answer_catalog(&self, tools: &mut Tools, buffer: &mut [u8], zone: &Zone) -> Reply {
+    /// Decides which datacenter answers a name of the catalog.
+    fn answer_catalog(
+        &self,
+        tools: &mut Tools,
+        sites: &mut Sites,
+        buffer: &mut [u8],
+        zone: &Zone,
+    ) -> Reply {
+        let (subject, place) =
+            Subject::of(self.name, self.name.labels() - zone.labels, self.settings);
+        tools.when_empty = match (place, subject) {
+            (Place::Elsewhere, _) => {
+                return self.answer_elsewhere(tools, sites, buffer, zone, subject);
+            }
+            (_, Subject::Query { .. }) => {
+                return self.answer_query(tools, buffer, zone, subject, None);
+            }
+            (Place::Unnamed, _) => WhenEmpty::FailOver,
+            (Place::Here, _) => WhenEmpty::Deny,
+        };
+        match self.answer_here(tools, buffer, zone, subject) {
+            Reply::Slow => self.fail_over(tools, sites, buffer, zone, subject),
+            reply => reply,
+        }
+    }
+
+    /// Answers from the catalog of `tools`.
+    fn answer_here(
+        &self,
+        tools: &mut Tools,
+        buffer: &mut [u8],
+        zone: &Zone,
+        subject: Subject,
+    ) -> Reply {
         let zone_label = self.name.labels() - zone.labels;
-        let subject = Subject::of(self.name, zone_label, self.settings);
         let is_static = matches!(subject, Subject::Address(_));
         let mut age = Duration::ZERO;
         let verdict = match self.staleness(tools, is_static) {
@@ -282,8 +330,6 @@ impl Exchange<'_> {
             Subject::NameServer => zone::answer_name_server(&context, tools, message),
             Subject::Empty => zone::deny(message, Rcode::NoError, NameParts::Question),
             Subject::Missing => zone::deny(message, Rcode::NxDomain, NameParts::Apex),
-            // What exists there is not known: NXDOMAIN would be a lie that resolvers keep.
-            Subject::Unreachable => Verdict::failed(Code::NoReachableAuthority),
             Subject::Address(ip) => zone::answer_address(&context, message, self.name, ip),
             Subject::Node { labels } => node::answer(&context, tools, message, self.name, labels),
             Subject::Service { labels, implied } => {
@@ -356,7 +402,7 @@ impl Exchange<'_> {
         verdict: Verdict,
         age: Duration,
     ) -> Reply {
-        tools.stale = age > STALE_AFTER;
+        tools.stale |= age > STALE_AFTER;
         let stale = tools.stale.then_some(match verdict.rcode {
             Rcode::NxDomain => Code::StaleNxdomain,
             _ => Code::StaleAnswer,
