@@ -125,4 +125,5 @@ export function dig({ DebugConfig }, name, type) {
 }
 
 /** Gives the DNS name of a service at that agent. */
-export const nameOf = (service, { DebugConfig }) => `${service}.service.${DebugConfig.DNSDomain.replace(/\.$/, "")}`;
+export const nameOf = (service, { DebugConfig }, visit) =>
+  `${service}.service.${visit?.isForeign ? `${visit.datacenter}.` : ""}${DebugConfig.DNSDomain.replace(/\.$/, "")}`;

@@ -33,6 +33,7 @@ const SCROLL_PIXELS = 400;
 /** @type {Visit} */
 let visit;
 let view;
+let datacenters = [];
 let isDrawDue = false;
 /** How far the page was scrolled when it was drawn. */
 let drawnAt = 0;
@@ -44,6 +45,7 @@ async function load(page) {
   if (page === "login") return loginPage;
   const failed = (title) => () => () => ({ title });
   if (!PAGES.has(page)) return failed("No such page");
+  if (visit.isForeign && page === "cluster") return failed("Only an agent there has this page");
   const module = await import(`./pages/${PAGES.get(page)[1]}.js`).catch(() => null);
   return module?.[`${page || "overview"}Page`] ?? failed("The agent did not send this page");
 }
@@ -102,9 +104,7 @@ function draw() {
     h(
       "footer",
       // The commands ask the datacenter of the agent.
-      command &&
-        visit.datacenter === settings.datacenter &&
-        h("p", { id: "command" }, "The same in a terminal: ", copyable(command)),
+      command && !visit.isForeign && h("p", { id: "command" }, "The same in a terminal: ", copyable(command)),
       h(
         "p",
         button("Keyboard shortcuts", showKeys),
@@ -149,7 +149,17 @@ function header(warning) {
   return h(
     "header",
     button("Skip to the content", () => document.querySelector("h1").focus(), { class: "skip" }),
-    h("a.brand", { href: href("") }, "herald ", h("span.dim", visit.datacenter)),
+    h("a.brand", { href: href("") }, "herald ", datacenters.length < 2 && h("span.dim", visit.datacenter)),
+    datacenters.length > 1 &&
+      h(
+        "select",
+        {
+          "aria-label": "Datacenter",
+          value: visit.datacenter,
+          onchange: ({ target }) => (location.hash = `#/${target.value}/${page}`),
+        },
+        datacenters.map((name) => h("option", name)),
+      ),
     h(
       "nav",
       { "aria-label": "Pages" },
@@ -226,5 +236,8 @@ document.addEventListener("visibilitychange", () => visit.restart());
 setInterval(redraw, AGE_SECONDS * 1000);
 listen();
 open().then(beat);
+get("catalog/datacenters")
+  .then(({ value }) => (datacenters = value))
+  .then(redraw, redraw);
 // The other pages come now, so that they open also while the agent is away.
 setTimeout(() => [...PAGES.keys()].forEach(load), 1000);

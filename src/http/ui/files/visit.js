@@ -50,6 +50,7 @@ export class Visit {
 
   constructor({ datacenter, name, query }, redraw) {
     this.datacenter = datacenter;
+    this.isForeign = datacenter !== settings.datacenter;
     this.name = name;
     this.query = query;
     this.redraw = redraw;
@@ -106,9 +107,9 @@ export class Visit {
     return this.every(3600, path);
   }
 
-  /** Adds the page's datacenter to a path. */
+  /** Adds the page's datacenter to a path. The agent explains DNS itself. */
   here(path) {
-    return withQuery(path, { dc: this.datacenter !== settings.datacenter && this.datacenter });
+    return withQuery(path, { dc: this.isForeign && !path.startsWith("dns/") && this.datacenter });
   }
 
   /** Changes parameters in the address, without a new entry in the browser's history. */

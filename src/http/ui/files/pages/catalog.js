@@ -91,7 +91,7 @@ function oneService(visit) {
   const instances = visit.follow(path);
   const agent = visit.once("agent/self");
   const explanation = visit.along(
-    () => agent.value && withQuery("dns/explain", { name: nameOf(name, agent.value), type: type() }),
+    () => agent.value && withQuery("dns/explain", { name: nameOf(name, agent.value, visit), type: type() }),
   );
   const changes = visit.along(withQuery("internal/ui/history", { service: name, limit: 200 }));
 
@@ -105,6 +105,7 @@ function oneService(visit) {
     return instanceRow(visit, agent.value, instance, { other: link("nodes", Node), report, time });
   };
   const dns = (value) => [
+    value.Notes.map((note) => note.includes("dns-failover") && h("p", note)),
     h("p", copyable(dig(agent.value, value.Name, type()))),
     answerRows(value),
     h(
@@ -197,7 +198,7 @@ function allNodes(visit) {
   const nodes = visit.follow("internal/ui/overview/nodes");
   const agent = visit.once("agent/self");
   const coordinates = visit.every(60, "coordinate/nodes");
-  const members = visit.along(() => showsLeft() && "agent/members");
+  const members = visit.along(() => showsLeft() && !visit.isForeign && "agent/members");
 
   const row = (node) => nodeRow(node, roundTrip(agent.value?.Coord, byNode(coordinates.value ?? null).get(node.Name)));
   const left = (all) => {
@@ -226,7 +227,7 @@ function oneNode(visit) {
   const path = `internal/ui/node/${segment(name)}`;
   const node = visit.follow(path);
   const agent = visit.once("agent/self");
-  const members = visit.once("agent/members");
+  const members = visit.once(() => !visit.isForeign && "agent/members");
   const sessions = visit.every(10, `session/node/${segment(name)}`);
   const changes = visit.along(withQuery("internal/ui/history", { node: name, limit: 200 }));
 
@@ -385,7 +386,7 @@ function actions(visit, agent, { Node, Service = undefined, Checks }) {
     );
   }
   const isDrained = held?.CheckID.startsWith("_service_drain:");
-  if (agent?.Config.NodeName !== Node.Node || agent.Config.Datacenter !== visit.datacenter) {
+  if (agent?.Config.NodeName !== Node.Node || visit.isForeign) {
     const there = `-http-addr=${hostPort(Node.Address, 8500)}`;
     const maintain = isDrained
       ? shell("herald", "services", "drain", there, "-undo", operand(name))

@@ -49,7 +49,7 @@ const summary = ({ Voters, Leader, Services, Instances, Nodes }) =>
     " · ",
   );
 
-function body({ Services, Instances, Empty, CauseCount, Causes, Troubled, Recent, Hidden }) {
+function body({ Services, Instances, Empty, CauseCount, Causes, Troubled, FailingOver, Recent, Hidden }) {
   const more = (listed, all, text) => all > listed && h("p", link("services", "", `${all - listed} more ${text}`));
   const services = (title, all, status) => {
     const listed = Troubled.filter(({ Status }) => Status === status);
@@ -63,6 +63,14 @@ function body({ Services, Instances, Empty, CauseCount, Causes, Troubled, Recent
     Hidden > 0 && h("p.problem", `Your token may not read ${several(Hidden, "row")} of this page.`),
     Empty && section("Register a service", h("p", "This page changes the moment you run:"), h("p", copyable(hello))),
     services("Down", Services.Down, "critical"),
+    FailingOver &&
+      section(
+        "Failing over",
+        rows(
+          "names",
+          FailingOver.map(({ Name, Datacenters }) => h("li", link("services", Name), ` to ${Datacenters}`)),
+        ),
+      ),
     CauseCount > 0 &&
       section(
         `Why · ${several(CauseCount, "cause")} for ${several(Instances.Troubled, "instance")}`,
@@ -111,7 +119,7 @@ export function historyPage(visit) {
     };
   };
   const changes = visit.follow(() => withQuery("internal/ui/history", selection()));
-  const events = visit.every(10, "event/list");
+  const events = visit.every(10, () => !visit.isForeign && "event/list");
 
   const list = (all) => {
     const { limit } = selection();
