@@ -15,6 +15,7 @@ mod client_servers;
 mod cluster;
 mod console;
 mod coordinates;
+mod datacenters;
 mod dig;
 mod dns;
 mod dns_client;

@@ -8,3 +8,4 @@ mod replay;
 mod rights;
 mod tree;
 mod waits;
+mod wan;

@@ -1,5 +1,6 @@
 //! Views over servers that are made up, in time that stands still.
 
+mod foreign;
 mod heartbeats;
 
 use std::collections::BTreeMap;

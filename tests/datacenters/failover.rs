@@ -1,0 +1,154 @@
+//! Names and prepared queries that fail over.
+
+use hyper::Method;
+
+use super::*;
+
+async fn three(group: u8) -> [TestCluster; 3] {
+    let start = |number| datacenter(group, number, 1, &[]);
+    let all: [_; 3] = tokio::join!(start(1), start(2), start(3)).into();
+    join(&all.each_ref()).await;
+    all
+}
+
+/// Waits until each agent answers `web` from datacenter `number`. No answer meanwhile is without an address.
+async fn moves_to(agents: [&Server; 2], number: u8) {
+    for agent in agents {
+        within(async || {
+            let answer = told(agent, "web.service.consul A").await;
+            assert!(
+                answer.starts_with("NOERROR 10."),
+                "{}: {answer}",
+                agent.name
+            );
+            answer == format!("NOERROR 10.{number}.0.1")
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn a_name_fails_over_and_back_without_a_failed_lookup() {
+    let [dc1, mut dc2, dc3] = three(212).await;
+    let (server, client) = (&dc1.servers[0], client(&dc1, &[]).await);
+    let (agents, meta) = (
+        [server, &client],
+        || json!({"dns-failover": "dc9, dc2,dc3"}),
+    );
+    put_web(server, 1, "passing", meta()).await;
+    put_web(&dc3.servers[0], 3, "passing", Value::Null).await;
+    moves_to(agents, 1).await;
+    put_web(server, 1, "critical", meta()).await;
+    moves_to(agents, 3).await;
+    put_web(&dc2.servers[0], 2, "passing", Value::Null).await;
+    moves_to(agents, 2).await;
+    for agent in agents {
+        assert_eq!(
+            told(agent, "_web._v1.service.consul SRV").await,
+            "NOERROR 1 1 80 vm2.node.dc2.consul."
+        );
+        assert_eq!(
+            told(agent, "web.service.dc1.consul A").await,
+            "NOERROR EDE0"
+        );
+        assert_eq!(told(agent, "v2.web.service.consul A").await, "NXDOMAIN");
+        let explained = agent
+            .get("/v1/dns/explain?name=web.service.consul")
+            .await
+            .unwrap();
+        assert!(
+            explained["Notes"]
+                .to_string()
+                .contains("has failed over to dc2"),
+            "{explained}"
+        );
+        let counted = agent
+            .figure("herald_dns_failover_answers_total{transport=\"udp\"}")
+            .await;
+        assert!(counted >= Some(3), "{counted:?}");
+    }
+    put_web(server, 1, "passing", meta()).await;
+    moves_to(agents, 1).await;
+
+    // The name keeps its failover without an instance.
+    server
+        .put("/v1/catalog/deregister", &json!({"Node": "vm1"}))
+        .await
+        .unwrap();
+    moves_to(agents, 2).await;
+    let overview = client.get("/v1/internal/ui/overview").await.unwrap();
+    assert_eq!(
+        overview["FailingOver"],
+        json!([{"Name": "web", "Datacenters": "dc9,dc2,dc3"}])
+    );
+    dc2.servers[0].kill();
+    moves_to(agents, 3).await;
+
+    put_web(server, 1, "critical", json!({"dns-failover": ""})).await;
+    for agent in agents {
+        within(async || told(agent, "web.service.consul A").await == "NOERROR EDE0").await;
+    }
+}
+
+#[tokio::test]
+async fn a_malformed_failover_is_refused() {
+    let dc1 = datacenter(209, 1, 1, &[]).await;
+    let server = &dc1.servers[0];
+    let meta = json!({"dns-failover": "dc2 dc3"});
+    for (path, body) in [
+        (
+            "/v1/agent/service/register",
+            json!({"Name": "db", "Meta": meta}),
+        ),
+        (
+            "/v1/catalog/register",
+            json!({"Node": "n", "Address": "10.0.0.1", "Service": {"Service": "db", "Meta": meta}}),
+        ),
+    ] {
+        let error = server.put(path, &body).await.unwrap_err().to_string();
+        assert!(
+            error.contains("400") && error.contains("Invalid meta dns-failover"),
+            "{error}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_prepared_query_asks_one_datacenter_after_the_other() {
+    let [dc1, mut dc2, mut dc3] = three(213).await;
+    let client = client(&dc1, &[]).await;
+    let failover = json!({"Datacenters": ["dc9", "dc1", "dc2", "dc2", "dc3"]});
+    let query = json!({"Name": "q", "Service": {"Service": "web", "Failover": failover}});
+    client
+        .http()
+        .write(Method::POST, "/v1/query", &query)
+        .await
+        .unwrap();
+    let run = async || {
+        let result = client.get("/v1/query/q/execute").await.unwrap();
+        let nodes = result["Nodes"].as_array().unwrap().len();
+        format!(
+            "{nodes} in {} after {}",
+            result["Datacenter"].as_str().unwrap(),
+            result["Failovers"]
+        )
+    };
+    assert_eq!(run().await, "0 in dc3 after 2");
+    assert_eq!(told(&client, "q.query.consul A").await, "NXDOMAIN");
+    put_web(&dc3.servers[0], 3, "passing", Value::Null).await;
+    assert_eq!(run().await, "1 in dc3 after 2");
+    put_web(&dc2.servers[0], 2, "passing", Value::Null).await;
+    assert_eq!(run().await, "1 in dc2 after 1");
+
+    dc2.servers[0].signal(nix::sys::signal::Signal::SIGSTOP);
+    assert_eq!(run().await, "1 in dc3 after 2");
+    assert_eq!(
+        told(&client, "q.query.consul SRV").await,
+        "NOERROR 1 1 80 vm3.node.dc3.consul."
+    );
+    dc2.servers[0].kill();
+    dc3.servers[0].kill();
+    assert_eq!(run().await, "0 in dc1 after 2");
+    put_web(&dc1.servers[0], 1, "passing", Value::Null).await;
+    assert_eq!(run().await, "1 in dc1 after 0");
+}

@@ -1,0 +1,81 @@
+//! Several datacenters of real servers in one WAN pool.
+
+mod asking;
+mod failover;
+mod pool;
+mod trouble;
+
+use herald::client::dig;
+use herald::client::dns::Answer;
+use serde_json::{Value, json};
+
+use crate::support::cluster::{Server, TestCluster, within};
+
+/// Starts a datacenter of `count` servers. Each datacenter of a test has its own ten addresses.
+async fn datacenter(group: u8, number: u8, count: u8, flags: &[&str]) -> TestCluster {
+    let mut cluster = TestCluster::empty(group);
+    let own = [
+        format!("-datacenter=dc{number}"),
+        format!("-bootstrap-expect={count}"),
+    ];
+    for server in 1..=count {
+        cluster.add(
+            10 * number + server,
+            &[&[&*own[0], &own[1]], flags].concat(),
+        );
+    }
+    Box::pin(cluster.elects()).await;
+    cluster
+}
+
+/// Joins the datacenters, and waits until all their servers know each other.
+async fn join(all: &[&TestCluster]) {
+    for other in &all[1..] {
+        let path = format!("/v1/agent/join/{}?wan=1", other.servers[0].ip);
+        all[0].servers[0].put(&path, &Value::Null).await.unwrap();
+    }
+    let servers = || all.iter().flat_map(|cluster| &cluster.servers);
+    for server in servers() {
+        within(async || {
+            let members = server.get("/v1/agent/members?wan=1").await.unwrap();
+            members.as_array().unwrap().len() == servers().count()
+        })
+        .await;
+    }
+}
+
+/// Starts a client agent of dc1, and waits until it reaches a server.
+async fn client(dc1: &TestCluster, flags: &[&str]) -> Server {
+    let client = dc1.client_with("c1", 19, flags);
+    within(async || !client.leader().await.is_empty()).await;
+    client
+}
+
+/// Registers the one instance of `web` in the datacenter of `server`, at `10.NUMBER.0.1`.
+async fn put_web(server: &Server, number: u8, status: &str, meta: Value) {
+    let body = json!({"Node": format!("vm{number}"), "Address": format!("10.{number}.0.1"),
+        "Service": {"Service": "web", "Port": 80, "Tags": ["v1"], "Meta": meta},
+        "Check": {"Name": "up", "ServiceID": "web", "Status": status}});
+    server.put("/v1/catalog/register", &body).await.unwrap();
+}
+
+/// Sums an answer up: its code, its records, and the numbers of its extended errors.
+fn summary(answer: &Answer) -> String {
+    let errors = answer.message.edns.iter().flat_map(dig::extended_errors);
+    let errors = errors.map(|(code, _)| format!("EDE{code}"));
+    let words = [dig::mnemonic(answer.code())]
+        .into_iter()
+        .chain(answer.data())
+        .chain(errors);
+    words.collect::<Vec<_>>().join(" ")
+}
+
+/// Asks a question, and sums the answer up.
+async fn told(agent: &Server, question: &str) -> String {
+    summary(&agent.ask(question).await)
+}
+
+/// Gives the text of the error that a read must end with.
+async fn refusal(agent: &Server, path: &str) -> String {
+    agent.get(path).await.unwrap_err().to_string()
+}

@@ -1,0 +1,111 @@
+//! The WAN pool: who may enter it, who is dismissed, and its keys.
+
+use hyper::Method;
+
+use super::*;
+use crate::support::front::Authority;
+
+const KEYS: [&str; 2] = ["cg8StVXbQJ0gPvMd9o7yrg==", "AAECAwQFBgcICQoLDA0ODw=="];
+const KEYRING: &str = "/v1/operator/keyring";
+
+#[tokio::test]
+async fn a_namesake_is_refused_and_a_dead_datacenter_can_be_dismissed() {
+    let (dc1, mut dc2, twin) = tokio::join!(
+        datacenter(216, 1, 1, &[]),
+        datacenter(216, 2, 1, &[]),
+        datacenter(216, 3, 1, &["-datacenter=dc1"])
+    );
+    let server = &dc1.servers[0];
+    let path = format!("/v1/agent/join/{}?wan=1", twin.servers[0].ip);
+    let refused = server
+        .put(&path, &Value::Null)
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(
+        refused.contains("the name of this datacenter, 'dc1': 's31.dc1' at"),
+        "{refused}"
+    );
+
+    join(&[&dc1, &dc2]).await;
+    put_web(&dc2.servers[0], 2, "passing", Value::Null).await;
+    assert_eq!(
+        told(server, "web.service.dc2.consul A").await,
+        "NOERROR 10.2.0.1"
+    );
+    dc2.servers[0].kill();
+    server
+        .put("/v1/agent/force-leave/s21.dc2?wan=1&prune=1", &Value::Null)
+        .await
+        .unwrap();
+    within(async || server.get("/v1/catalog/datacenters").await.unwrap() == json!(["dc1"])).await;
+    within(async || told(server, "web.service.dc2.consul A").await == "NXDOMAIN").await;
+    within(async || server.figure("herald_views_foreign").await == Some(0)).await;
+}
+
+/// Starts two datacenters with encrypted gossip, and with certificates if there is an `authority`.
+async fn encrypted(group: u8, authority: Option<&Authority>) -> [TestCluster; 2] {
+    let start = async |number: u8| {
+        let name = format!("server.dc{number}.consul");
+        let tls = authority.map(|authority| {
+            authority.sign(&name);
+            let [certificate, key] = ["pem", "key"].map(|end| json!(authority.path(&format!("{name}.{end}"))));
+            let ca = json!(authority.path("ca.pem"));
+            format!("cert_file = {certificate} key_file = {key} ca_file = {ca} verify_incoming = true verify_server_hostname = true")
+        });
+        let flags = format!("-hcl=encrypt = {:?} {}", KEYS[0], tls.unwrap_or_default());
+        datacenter(group, number, 1, &[&flags]).await
+    };
+    let both: [_; 2] = tokio::join!(start(1), start(2)).into();
+    join(&both.each_ref()).await;
+    both
+}
+
+/// Lists each pool with its number of keys, or with its error.
+async fn pools(server: &Server) -> Vec<String> {
+    let pools = server.get(KEYRING).await.unwrap();
+    let line = |pool: &Value| {
+        let name = if pool["WAN"] == true {
+            "WAN"
+        } else {
+            pool["Datacenter"].as_str().unwrap()
+        };
+        let keys = pool["Keys"].as_object().unwrap().len().to_string();
+        format!("{name}: {}", pool["Error"].as_str().unwrap_or(&keys))
+    };
+    pools.as_array().unwrap().iter().map(line).collect()
+}
+
+#[tokio::test]
+async fn keys_reach_another_datacenter_over_verified_certificates() {
+    let authority = Authority::new();
+    let [dc1, dc2] = encrypted(217, Some(&authority)).await;
+    let server = &dc1.servers[0];
+    server
+        .http()
+        .write(Method::POST, KEYRING, &json!({"Key": KEYS[1]}))
+        .await
+        .unwrap();
+    assert_eq!(pools(server).await, ["WAN: 2", "dc1: 2", "dc2: 2"]);
+    assert_eq!(pools(&dc2.servers[0]).await, ["WAN: 2", "dc2: 2", "dc1: 2"]);
+}
+
+#[tokio::test]
+async fn without_certificates_the_other_datacenter_is_one_line() {
+    let [dc1, dc2] = encrypted(218, None).await;
+    let installed = dc1.servers[0]
+        .http()
+        .write(Method::POST, KEYRING, &json!({"Key": KEYS[1]}))
+        .await;
+    let text = installed.unwrap_err().to_string();
+    assert!(
+        text.contains("dc2 (LAN) error: not asked") && text.contains("is made in: WAN, dc1 (LAN)"),
+        "{text}"
+    );
+    let listed = pools(&dc2.servers[0]).await;
+    assert_eq!(listed[..2], ["WAN: 2", "dc2: 1"]);
+    assert!(
+        listed[2].starts_with("dc1: not asked, since keys travel only over TLS"),
+        "{listed:?}"
+    );
+}
