@@ -39,6 +39,7 @@ mod python;
 mod queries;
 mod real_dns_clients;
 mod recorded;
+mod recursors;
 mod replays;
 mod rights;
 mod simulation;

@@ -44,6 +44,7 @@ pub(super) async fn start(
     let settings = Arc::new(ArcSwap::from_pointee(dns::Settings::new(options)?));
     let help = dns::Help {
         zones,
+        recursors: dns::Recursors::new(listen.slow.forwarded_max, metrics),
         behind,
         datacenters: datacenters.clone(),
         settings: Arc::clone(&settings),

@@ -25,7 +25,7 @@ pub(super) fn raise() -> Option<usize> {
 
 /// Of `limit` descriptors, half are for connections over HTTP, an eighth for those over DNS, and an
 /// eighth for runs of checks (most have one, programs two), if those may be so many at all; the
-/// rest is for everything else. On a server HTTP has three eighths, and the agents that call it
+/// rest is for everything else, with one query to a recursor for each 64. On a server HTTP has three eighths, and the agents that call it
 /// have a quarter: each has one connection.
 pub(super) fn share(
     limit: usize,
@@ -47,6 +47,7 @@ pub(super) fn share(
     checks.runs_max = checks.runs_max.min(eighth.max(1));
     if let Some(dns) = dns {
         dns.tcp.connections_max = dns.tcp.connections_max.min(eighth);
+        dns.slow.forwarded_max = dns.slow.forwarded_max.min((eighth / 8).max(1));
     }
 }
 

@@ -1,5 +1,7 @@
 //! Hands the keys of a merged tree to the parts, and validates what takes more than one key.
 
+use std::net::SocketAddr;
+
 use super::error::ConfigError;
 use super::identity::{Host, Identity};
 use super::warnings::warnings;
@@ -57,6 +59,7 @@ pub(super) fn assemble(
 
     config.answers.own_networks = Config::own_networks();
     validate_domains(&config.answers)?;
+    validate_recursors(&config, tree)?;
     dns::Settings::new(config.answers.clone())?;
 
     let certificates = certificates(&config, tree)?;
@@ -89,6 +92,25 @@ fn certificates(config: &Config, tree: &Node) -> Result<Option<Tls>, ConfigError
             Err(tree.problem(&key, &format!("needs {lacking}")).into())
         }
         loaded => Ok(Some(loaded?)),
+    }
+}
+
+/// Refuses a recursor that is this agent: each outside name would wait for its own answer.
+fn validate_recursors(config: &Config, tree: &Node) -> Result<(), ConfigError> {
+    let listeners = config.dns_addresses();
+    let is_own = |recursor: &&SocketAddr| {
+        listeners.iter().any(|own| {
+            let is_everywhere = own.ip().is_unspecified() && own.is_ipv4() == recursor.is_ipv4();
+            let is_local =
+                recursor.ip().is_loopback() || recursor.ip() == config.identity.server_address.ip();
+            own == *recursor || (is_everywhere && is_local && own.port() == recursor.port())
+        })
+    };
+    match config.answers.recursors.addresses.iter().find(is_own) {
+        Some(own) => Err(tree
+            .problem("recursors", &format!("{own} is this agent itself"))
+            .into()),
+        None => Ok(()),
     }
 }
 

@@ -43,13 +43,7 @@ const KEYS: [(&str, &[&str]); 12] = [
     ),
     (
         "dns_config",
-        &[
-            "cache_max_age",
-            "prefer_namespace",
-            "recursor_strategy",
-            "recursor_timeout",
-            "use_cache",
-        ],
+        &["cache_max_age", "prefer_namespace", "use_cache"],
     ),
     (
         "http_config",
@@ -143,7 +137,7 @@ const TELEMETRY: [&str; 22] = [
 
 const TLS: [&str; 2] = ["tls_cipher_suites", "tls_min_version"];
 
-const TOP: [&str; 60] = [
+const TOP: [&str; 59] = [
     "acl",
     "acl_agent_master_token",
     "acl_agent_token",
@@ -192,7 +186,6 @@ const TOP: [&str; 60] = [
     "raft_protocol",
     "raft_snapshot_interval",
     "read_replica",
-    "recursors",
     "segment",
     "segments",
     "server_name",

@@ -67,6 +67,10 @@ pub struct SlowLimits {
     /// Queries being worked on. Default: 64.
     #[default(64)]
     pub concurrent_max: usize,
+    /// Queries that wait for a recursor; one more gets SERVFAIL at once, unless its answer is cached.
+    /// Each holds up to three sockets. Default: 256.
+    #[default(256)]
+    pub forwarded_max: usize,
     /// A query gets its answer or SERVFAIL within this, or 0.9 s later if it may need another
     /// datacenter. Default: 1 s.
     #[default(Duration::from_secs(1))]

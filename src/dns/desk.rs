@@ -55,7 +55,7 @@ impl<H: Handler> Desks<H> {
 
 /// Answers from this agent's memory.
 pub(crate) trait Memory: Send + Sync {
-    /// The answer, if there is one, and what was asked.
+    /// Gives the next step with its message, if there is one, and what was asked.
     ///
     /// # Errors
     /// The upstream must be asked for more than `known` holds.
@@ -64,7 +64,7 @@ pub(crate) trait Memory: Send + Sync {
         query: &[u8],
         received: &ReceivedQuery,
         known: &UpstreamFacts,
-    ) -> Result<Option<(Vec<u8>, QuerySummary)>, LookupMiss>;
+    ) -> Result<Option<(Reply, Vec<u8>, QuerySummary)>, LookupMiss>;
 }
 
 impl<H: Handler> Memory for Desks<H> {
@@ -73,16 +73,10 @@ impl<H: Handler> Memory for Desks<H> {
         query: &[u8],
         received: &ReceivedQuery,
         known: &UpstreamFacts,
-    ) -> Result<Option<(Vec<u8>, QuerySummary)>, LookupMiss> {
+    ) -> Result<Option<(Reply, Vec<u8>, QuerySummary)>, LookupMiss> {
         self.with(query, |handler, buffer| {
-            match handler.handle_knowing(received, buffer, known) {
-                Reply::Send(octets) => {
-                    let answer = buffer.get(..octets);
-                    Ok(answer.map(|answer| (answer.to_vec(), handler.asked())))
-                }
-                Reply::Drop => Ok(None),
-                Reply::Slow => handler.lacks().map_or(Ok(None), Err),
-            }
+            let answer = handler.attempt(received, buffer, known)?;
+            Ok(answer.map(|(reply, message)| (reply, message, handler.asked())))
         })
     }
 }

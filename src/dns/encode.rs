@@ -35,6 +35,8 @@ pub(super) mod rtype {
     pub(in crate::dns) const AAAA: u16 = 28;
     /// Service location (RFC 2782).
     pub(in crate::dns) const SRV: u16 = 33;
+    /// Incremental zone transfer (RFC 1995).
+    pub(in crate::dns) const IXFR: u16 = 251;
     /// Zone transfer (RFC 5936).
     pub(in crate::dns) const AXFR: u16 = 252;
     /// Everything (RFC 1035 §3.2.3).
@@ -211,7 +213,7 @@ impl Message<'_> {
                 additional += 1;
             }
         }
-        let recursion_available = self.settings.recursion_available;
+        let recursion_available = self.settings.has_recursors();
         if let Some(header) = self.buffer.first_chunk_mut::<HEADER_OCTETS>() {
             let [id0, id1, flags, more, ..] = *header;
             let flag = |on: bool, bit: u8| if on { bit } else { 0 };

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use super::behind::{LookupMiss, UpstreamFacts};
+use super::settings::Settings;
 pub use crate::client::Transport;
 
 /// A query as received; its octets are the first `length` of the buffer.
@@ -15,6 +16,16 @@ pub struct ReceivedQuery {
     pub transport: Transport,
     /// The client's address.
     pub source: SocketAddr,
+}
+
+impl ReceivedQuery {
+    /// Gives the most octets of its answer, for a client whose OPT record says `accepted`.
+    pub(super) fn answer_max(&self, accepted: Option<u16>, settings: &Settings) -> u16 {
+        match self.transport {
+            Transport::Tcp => u16::MAX,
+            Transport::Udp => settings.datagram_max(self.source.ip(), accepted),
+        }
+    }
 }
 
 /// The facts about a query that the metrics count.
@@ -40,6 +51,29 @@ pub enum Reply {
     /// This server's memory cannot answer: hand the query, still whole in the buffer, to the slow
     /// path.
     Slow,
+    /// The recursors answer this name: hand the query to the slow path.
+    Forward,
+    /// The buffer holds an answer with an alias, whose target the recursors may know: hand it to the
+    /// slow path, or send it as it is.
+    Alias {
+        /// Octets of the answer.
+        octets: u16,
+        /// Most octets that it may grow to.
+        octets_max: u16,
+    },
+}
+
+impl Reply {
+    /// Gives the part of `buffer` that the next step takes: the answer so far, or the query.
+    pub(super) fn message<'b>(self, received: &ReceivedQuery, buffer: &'b [u8]) -> &'b [u8] {
+        let octets = match self {
+            Self::Send(octets) => octets,
+            Self::Alias { octets, .. } => octets.into(),
+            Self::Drop => 0,
+            Self::Slow | Self::Forward => received.length,
+        };
+        buffer.get(..octets).unwrap_or_default()
+    }
 }
 
 /// Answers queries in place. One value for each worker; it never blocks and, in the steady state,
@@ -58,6 +92,23 @@ pub trait Handler: Send + 'static {
         _known: &UpstreamFacts,
     ) -> Reply {
         self.handle(received, buffer)
+    }
+
+    /// Answers on the slow path; `None` if there is no answer.
+    ///
+    /// # Errors
+    /// The upstream must be asked for more than `known` holds.
+    fn attempt(
+        &mut self,
+        received: &ReceivedQuery,
+        buffer: &mut [u8],
+        known: &UpstreamFacts,
+    ) -> Result<Option<(Reply, Vec<u8>)>, LookupMiss> {
+        match self.handle_knowing(received, buffer, known) {
+            Reply::Drop => Ok(None),
+            Reply::Slow => self.lacks().map_or(Ok(None), Err),
+            reply => Ok(Some((reply, reply.message(received, buffer).to_vec()))),
+        }
     }
 
     /// Takes the miss that kept the last query from being answered. By default there is none.

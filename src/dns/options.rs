@@ -9,6 +9,7 @@ use crate::document::keys;
 use crate::types::{Datacenter, Network, NodeName};
 
 use super::name::DomainError;
+use super::recursors::options::RecursorOptions;
 
 keys! {
     /// Timers of the SOA record, in whole seconds (`dns_config.soa`, RFC 1035 §3.3.13).
@@ -90,11 +91,11 @@ keys! {
             => key_with("dns_config.reverse_zones", |all| all.list(domain)).reloads(),
         /// EDNS size that herald advertises, 512 to 65,535 octets: only what it receives.
         edns_size: u16 = 1232,
-        /// Zones that the slow path serves: static zones, and `.` where there are recursors. A
-        /// longer zone wins over a shorter one, also over `domain`.
+        /// The static zones, which the slow path serves. A longer zone wins over a shorter one, also
+        /// over `domain`.
         slow_zones: Vec<String>,
-        /// Whether recursors are configured: RA is set, and unknown reverse names are forwarded.
-        recursion_available: bool,
+        /// The name servers for all other names.
+        recursors: RecursorOptions => part(),
     }
     pub fn new(datacenter: Datacenter, node_name: NodeName);
 }

@@ -13,7 +13,7 @@ pub(super) const HEADER_OCTETS: usize = 12;
 /// The type of the pseudo-record that carries EDNS (RFC 6891 §6.1.1).
 pub(super) const TYPE_OPT: u16 = 41;
 /// Octets of a question after its name.
-const QUESTION_TAIL_OCTETS: usize = 4;
+pub(super) const QUESTION_TAIL_OCTETS: usize = 4;
 
 /// A question in class IN or ANY, or another one.
 pub(super) const CLASS_IN: u16 = 1;

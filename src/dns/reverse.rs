@@ -48,7 +48,7 @@ pub(super) fn answer(
         Reverse::Other => None,
     };
     let Some(owner) = owner else {
-        let forwarded = context.settings.recursion_available;
+        let forwarded = context.settings.has_recursors();
         return (!forwarded).then(|| zone::deny(message, Rcode::NxDomain, apex));
     };
     if !matches!(context.qtype, rtype::PTR | rtype::ANY) {

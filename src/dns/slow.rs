@@ -3,7 +3,8 @@
 //! A worker hands over the query's octets and where the answer goes; a bounded pool of tasks asks
 //! the static zones and, for what they do not cover, this agent's memory, once the upstream `behind`
 //! it has told what it lacks. Owns the bounds and the deadline; what a zone answers is
-//! `static_zones`.
+//! `static_zones`. Queries for the `recursors` have room and a deadline of their own, so a dead recursor
+//! keeps no other name waiting.
 //!
 //! Before a first state is in memory, queries for names wait here for it. Resolvers keep a SERVFAIL
 //! for 5 to 60 s, and stub resolvers that get one may not ask their next server; a second of silence
@@ -16,7 +17,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use futures_util::future::OptionFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
 
 use super::behind::{Upstream, UpstreamFacts, WAN_TIME};
 use super::config::SlowLimits;
@@ -25,21 +28,40 @@ use super::desk::Memory;
 use super::edns::Code;
 use super::foreign::Datacenters;
 use super::freshness::Freshness;
-use super::handler::{ReceivedQuery, Transport};
+use super::handler::{ReceivedQuery, Reply, Transport};
 use super::options::Options;
+use super::recursors::{Completion, Recursors};
 use super::settings::Settings;
 use super::socket::{Datagrams, Local};
 use super::static_zones::{Answer, StaticZones};
 use crate::clock;
+use crate::metrics::Metrics;
 use crate::task::Tasks;
 
 /// The door to the slow path; clones lead to the same pool.
 #[derive(Clone, Debug)]
 pub(crate) struct Slow {
-    jobs: mpsc::Sender<Job>,
-    room: Arc<Semaphore>,
+    jobs: mpsc::Sender<(Job, Return)>,
+    rooms: Rooms,
     freshness: Arc<Freshness>,
     counters: Arc<Counters>,
+}
+
+/// The places of the queries that wait or are worked on.
+#[derive(Clone, Debug)]
+struct Rooms {
+    own: Arc<Semaphore>,
+    recursors: Arc<Semaphore>,
+}
+
+impl Rooms {
+    fn enter(&self, step: Reply) -> Option<OwnedSemaphorePermit> {
+        let room = match step {
+            Reply::Forward | Reply::Alias { .. } => &self.recursors,
+            _ => &self.own,
+        };
+        Arc::clone(room).try_acquire_owned().ok()
+    }
 }
 
 /// Where an answer goes.
@@ -54,12 +76,13 @@ pub(crate) enum Return {
 /// A query on its way.
 #[derive(Debug)]
 struct Job {
-    query: Vec<u8>,
+    step: Reply,
+    /// The query, or the answer so far.
+    message: Vec<u8>,
     received: ReceivedQuery,
-    to: Return,
     since: tokio::time::Instant,
     /// Held until the query is answered: what bounds the pool.
-    _room: OwnedSemaphorePermit,
+    place: Option<OwnedSemaphorePermit>,
 }
 
 /// The sources of the slow path's answers.
@@ -67,6 +90,8 @@ struct Job {
 pub struct Help {
     /// Zones from files, asked first.
     pub zones: StaticZones,
+    /// The recursors, asked for names outside all zones.
+    pub recursors: Recursors,
     /// The upstream, asked for data that memory lacks.
     pub behind: Upstream,
     /// The other datacenters, asked for their names.
@@ -85,6 +110,7 @@ impl From<StaticZones> for Help {
         let settings = Settings::new(options).expect("the defaults are sound");
         Self {
             zones,
+            recursors: Recursors::new(SlowLimits::default().forwarded_max, &Metrics::new()),
             behind: Upstream::Nobody,
             datacenters: Datacenters::default(),
             settings: Arc::new(ArcSwap::from_pointee(settings)),
@@ -97,8 +123,10 @@ impl From<StaticZones> for Help {
 struct Pool {
     help: Help,
     memory: Arc<dyn Memory>,
+    rooms: Rooms,
     working: Semaphore,
     deadline: Duration,
+    stopping: CancellationToken,
     counters: Arc<Counters>,
 }
 
@@ -111,70 +139,107 @@ impl Slow {
         counters: Arc<Counters>,
         tasks: &Tasks,
     ) -> Self {
-        let (jobs, received) = mpsc::channel(limits.queries_max.max(1));
+        let (jobs, received) = mpsc::channel(2 * limits.queries_max.max(1));
+        let room = || Arc::new(Semaphore::new(limits.queries_max));
+        let rooms = Rooms {
+            own: room(),
+            recursors: room(),
+        };
         let freshness = Arc::clone(&help.freshness);
         let pool = Arc::new(Pool {
             help,
             memory,
+            rooms: rooms.clone(),
             working: Semaphore::new(limits.concurrent_max),
             deadline: limits.deadline,
+            stopping: tasks.stopping(),
             counters: Arc::clone(&counters),
         });
         tasks.spawn(dispatch(received, pool, tasks.clone()));
         Self {
             jobs,
-            room: Arc::new(Semaphore::new(limits.queries_max)),
+            rooms,
             freshness,
             counters,
         }
     }
 
-    /// Takes the query in `buffer`. If there is no room, SERVFAIL overwrites it and the octets of
-    /// that are returned, else 0: also where a first state is still to come, since the client asks
-    /// again after silence.
+    /// Takes the message in `buffer` for its next `step`, and returns 0. If there is no room, it leaves
+    /// an answer there and returns its octets: the one so far, or SERVFAIL. Before a first state there
+    /// is none, since the client asks again after silence.
     pub(crate) fn hand_over(
         &self,
+        step: Reply,
         received: &ReceivedQuery,
         buffer: &mut [u8],
         to: impl FnOnce() -> Return,
     ) -> usize {
-        let query = buffer.get(..received.length).unwrap_or_default();
-        let job = Arc::clone(&self.room).try_acquire_owned().map(|room| Job {
-            query: query.to_vec(),
+        let message = step.message(received, buffer);
+        let job = self.rooms.enter(step).map(|place| Job {
+            step,
+            message: message.to_vec(),
             received: *received,
-            to: to(),
             since: clock::now(),
-            _room: room,
+            place: Some(place),
         });
-        if job.is_ok_and(|job| self.jobs.try_send(job).is_ok()) {
+        if job.is_some_and(|job| self.jobs.try_send((job, to())).is_ok()) {
             return 0;
         }
         self.counters.slow_full.inc();
-        if !self.freshness.is_loaded() {
-            return 0;
+        match step {
+            Reply::Alias { .. } => message.len(),
+            Reply::Slow if !self.freshness.is_loaded() => 0,
+            _ => fail(buffer, received.length, step, Code::NoReachableAuthority),
         }
-        fail(buffer, received.length, Code::NoReachableAuthority)
     }
 }
 
-async fn dispatch(mut jobs: mpsc::Receiver<Job>, pool: Arc<Pool>, tasks: Tasks) {
-    while let Some(job) = jobs.recv().await {
-        let pool = Arc::clone(&pool);
-        // Bounded by the room that each job holds.
-        tasks.spawn_draining(async move { pool.work(job).await });
+async fn dispatch(mut jobs: mpsc::Receiver<(Job, Return)>, pool: Arc<Pool>, tasks: Tasks) {
+    while let Some((job, to)) = jobs.recv().await {
+        // Bounded by the place that each job holds.
+        tasks.spawn_draining(Arc::clone(&pool).work(job, to));
     }
 }
 
 impl Pool {
-    async fn work(&self, job: Job) {
-        let deadline = job.since + self.deadline + WAN_TIME;
-        let answer = tokio::time::timeout_at(deadline, self.ask(&job)).await;
-        let answer = answer.unwrap_or(Err(Code::NoReachableAuthority));
-        let answer = answer.unwrap_or_else(|unanswered| {
-            self.counters.slow_late.inc();
-            failure(&job.query, unanswered)
+    async fn work(self: Arc<Self>, mut job: Job, to: Return) {
+        if job.step == Reply::Slow {
+            let deadline = job.since + self.deadline + WAN_TIME;
+            let asked = tokio::time::timeout_at(deadline, self.ask(&job)).await;
+            match asked.unwrap_or(Err(Code::NoReachableAuthority)) {
+                Ok((step, message)) => (job.step, job.message) = (step, message),
+                Err(unanswered) => {
+                    self.counters.slow_late.inc();
+                    return self.send(&job, failure(&job, unanswered), to);
+                }
+            }
+            if let Reply::Send(_) = job.step {
+                let answer = std::mem::take(&mut job.message);
+                return self.send(&job, answer, to);
+            }
+            // Memory has left the rest to the recursors: the wait for them takes one of their places.
+            job.place = self.rooms.enter(job.step);
+        }
+        let settings = self.help.settings.load_full();
+        let completed =
+            self.help
+                .recursors
+                .complete(job.step, &job.message, &job.received, &settings);
+        let completed = OptionFuture::from(job.place.as_ref().map(|_| completed));
+        let completed = self.stopping.run_until_cancelled(completed).await;
+        let Completion { answer, unfinished } = completed.flatten().unwrap_or_default();
+        let answer = answer.unwrap_or_else(|| match job.step {
+            Reply::Alias { .. } => job.message.clone(),
+            _ => failure(&job, Code::NoReachableAuthority),
         });
-        match job.to {
+        self.send(&job, answer, to);
+        self.stopping
+            .run_until_cancelled(OptionFuture::from(unfinished))
+            .await;
+    }
+
+    fn send(&self, job: &Job, answer: Vec<u8>, to: Return) {
+        match to {
             // A connection that has gone needs no answer.
             Return::Connection(sender) => drop(sender.send(answer)),
             Return::Datagram(socket, local) => {
@@ -187,18 +252,19 @@ impl Pool {
         }
     }
 
-    async fn ask(&self, job: &Job) -> Result<Vec<u8>, Code> {
+    /// Answers from the static zones or from memory; gives the next step with its message.
+    async fn ask(&self, job: &Job) -> Result<(Reply, Vec<u8>), Code> {
         let from_zones = async {
             let (_working, settings) = (self.working().await?, self.help.settings.load_full());
             Ok(self
                 .help
                 .zones
-                .answer(&job.query, &job.received, &settings)
+                .answer(&job.message, &job.received, &settings)
                 .await)
         };
         let from_zones = tokio::time::timeout_at(job.since + self.deadline, from_zones).await;
         match from_zones.map_err(|_| Code::NoReachableAuthority)?? {
-            Answer::Made(answer) => return Ok(answer),
+            Answer::Made(answer) => return Ok((Reply::Send(answer.len()), answer)),
             Answer::Failed => return Err(Code::NoReachableAuthority),
             Answer::NotCovered => {}
         }
@@ -207,12 +273,12 @@ impl Pool {
         self.help.freshness.loaded_by(limit).await;
         let mut working = Some(self.working().await?);
         let attempt = |known: &UpstreamFacts| {
-            let answer = self.memory.answer(&job.query, &job.received, known);
+            let answer = self.memory.answer(&job.message, &job.received, known);
             // Release the permit: a query that waits for the upstream must not hold up others.
             working = None;
             answer
         };
-        let (answer, asked) = self
+        let (step, message, asked) = self
             .help
             .behind
             .settle(&self.help.datacenters, limit, attempt)
@@ -223,7 +289,7 @@ impl Pool {
         };
         row.stale.add_shared(u64::from(asked.stale));
         row.failed_over.add_shared(u64::from(asked.failed_over));
-        Ok(answer)
+        Ok((step, message))
     }
 
     async fn working(&self) -> Result<SemaphorePermit<'_>, Code> {
@@ -232,19 +298,20 @@ impl Pool {
     }
 }
 
-/// SERVFAIL with an extended error for `query`.
-fn failure(query: &[u8], code: Code) -> Vec<u8> {
-    let mut answer = query.to_vec();
+/// SERVFAIL with an extended error for the query of `job`.
+fn failure(job: &Job, code: Code) -> Vec<u8> {
+    let query = &job.message;
+    let mut answer = query.clone();
     // Room for the OPT record, which is longer than the shortest one of a query.
     answer.resize(query.len() + 32, 0);
-    let octets = fail(&mut answer, query.len(), code);
+    let octets = fail(&mut answer, query.len(), job.step, code);
     answer.truncate(octets);
     answer
 }
 
 /// Overwrites the query in `buffer[..length]` with SERVFAIL and an extended error; the octets of the
 /// answer.
-fn fail(buffer: &mut [u8], length: usize, code: Code) -> usize {
+fn fail(buffer: &mut [u8], length: usize, step: Reply, code: Code) -> usize {
     let query = buffer.get(..length).unwrap_or_default();
     let question = question_end(query);
     let edns = question.is_some_and(|end| has_opt(query, end));
@@ -255,6 +322,9 @@ fn fail(buffer: &mut [u8], length: usize, code: Code) -> usize {
     // The opcode and RD are echoed; QR is set (RFC 1035 §4.1.1). CD is echoed, RCODE is 2.
     *flags = (*flags & 0x79) | 0x80;
     *rcode = (*rcode & 0x10) | 2;
+    if step == Reply::Forward {
+        *rcode |= 0x80; // RA
+    }
     let opt: [u8; 17] = {
         let [high, low] = (code as u16).to_be_bytes();
         // Root, type 41, 1,232 octets, no flags, one option of two octets (RFC 6891 §6.1.2,

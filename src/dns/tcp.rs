@@ -1,7 +1,7 @@
 //! DNS over TCP: length-prefixed messages, any number on a connection (RFC 7766).
 //!
 //! Owns framing, time-outs and the number of connections; what the answer is comes from the same
-//! [`Handler`] as for datagrams.
+//! [`Handler`] as for datagrams. An answer that may wait for a recursor lets later ones pass (§6.2.1.1).
 //!
 //! **Invariants**: a connection holds no more than one incomplete query and [`FLUSH_OCTETS`] plus
 //! one answer; a peer that stalls, in either direction, is closed within the limits of `Config`.
@@ -12,6 +12,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
+use futures_util::future::{BoxFuture, FutureExt as _};
+use futures_util::stream::FuturesUnordered;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
@@ -20,8 +23,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::batch::OCTETS_MAX;
 use super::config::TcpLimits;
-use super::counters::{Count, Counters};
+use super::counters::{Count, Counters, Row};
 use super::desk::Desks;
+use super::encode::rtype;
 use super::handler::{Handler, ReceivedQuery, Reply, Transport};
 use super::question::HEADER_OCTETS;
 use super::slow::{Return, Slow};
@@ -55,6 +59,19 @@ struct Connection<H> {
     peer: SocketAddr,
     incoming: Vec<u8>,
     outgoing: Vec<u8>,
+    /// Answers that may wait for a recursor, with the times of their queries. The slow path bounds them.
+    pending: FuturesUnordered<BoxFuture<'static, (Option<Vec<u8>>, Instant)>>,
+}
+
+/// The connection's step after the handler has seen a query.
+enum Next {
+    /// The message was no query.
+    Nothing,
+    Answered,
+    /// The slow path answers, before the next query is looked at.
+    Wait(oneshot::Receiver<Vec<u8>>),
+    /// The slow path answers, and later queries may pass.
+    Defer(oneshot::Receiver<Vec<u8>>),
 }
 
 /// A reason to close the connection; the peer is not told.
@@ -115,6 +132,7 @@ impl<H: Handler> Server<H> {
             peer,
             incoming: Vec::new(),
             outgoing: Vec::new(),
+            pending: FuturesUnordered::new(),
         };
         // The connection sees the stop signal itself, and finishes the answers it has begun.
         tasks.spawn_draining(connection.run(place));
@@ -128,6 +146,13 @@ impl<H: Handler> Connection<H> {
         // Answers go out whole, so there is nothing to wait for.
         let _ = self.stream.set_nodelay(true);
         let Err(closed) = self.serve().await;
+        // A client that has only stopped sending still waits for its answers.
+        while let Some((answer, start)) = self.pending.next().await {
+            self.push(answer.as_deref(), start);
+            if self.flush().await.is_err() {
+                break;
+            }
+        }
         tracing::trace!(peer = %self.peer, %closed, "DNS connection closed");
         server.counters.connections.dec();
     }
@@ -158,21 +183,26 @@ impl<H: Handler> Connection<H> {
         }
     }
 
-    /// Reads some octets.
+    /// Reads some octets, and sends the pending answers that arrive meanwhile.
     async fn read(&mut self, until: Instant) -> Result<(), CloseReason> {
         let missing = missing(&self.incoming).max(1);
         self.incoming
             .reserve(missing.clamp(READ_OCTETS, OCTETS_MAX));
-        let read = timeout_at(until, self.stream.read_buf(&mut self.incoming));
-        tokio::select! {
-            biased;
-            () = self.server.stopping.cancelled() => Err(CloseReason::Stopping),
-            read = read => match read {
-                Ok(Ok(0)) => Err(CloseReason::Peer(io::ErrorKind::UnexpectedEof.into())),
-                Ok(Ok(_)) => Ok(()),
-                Ok(Err(error)) => Err(error.into()),
-                Err(_) => Err(CloseReason::Stalled),
-            },
+        loop {
+            let read = timeout_at(until, self.stream.read_buf(&mut self.incoming));
+            let (answer, start) = tokio::select! {
+                biased;
+                () = self.server.stopping.cancelled() => return Err(CloseReason::Stopping),
+                Some(arrived) = self.pending.next() => arrived,
+                read = read => return match read {
+                    Ok(Ok(0)) => Err(CloseReason::Peer(io::ErrorKind::UnexpectedEof.into())),
+                    Ok(Ok(_)) => Ok(()),
+                    Ok(Err(error)) => Err(error.into()),
+                    Err(_) => Err(CloseReason::Stalled),
+                },
+            };
+            self.push(answer.as_deref(), start);
+            self.flush().await?;
         }
     }
 
@@ -201,52 +231,68 @@ impl<H: Handler> Connection<H> {
         outcome.map(|()| answered)
     }
 
-    /// Answers one query, which stands in `incoming`.
+    /// Answers one query, which stands in `incoming`; whether it has or will have an answer.
     async fn answer(&mut self, range: std::ops::Range<usize>) -> bool {
         let server = Arc::clone(&self.server);
         let row = &server.counters.tcp;
         let start = clock::now();
         row.received.add_shared(1);
-        let before = self.outgoing.len();
         let query = self.incoming.get(range).unwrap_or_default();
         let received = ReceivedQuery {
             length: query.len(),
             transport: Transport::Tcp,
             source: self.peer,
         };
-        let mut later = None;
-        server.desks.with(query, |handler, buffer| {
+        let next = server.desks.with(query, |handler, buffer| {
             let reply = handler.handle(&received, buffer);
-            row.asked(handler.asked(), Count::add_shared);
+            let asked = handler.asked();
+            row.asked(asked, Count::add_shared);
             let octets = match reply {
                 Reply::Send(octets) => octets,
                 Reply::Drop => {
                     row.dropped.add_shared(1);
-                    0
+                    return Next::Nothing;
                 }
-                Reply::Slow => {
+                Reply::Slow | Reply::Forward | Reply::Alias { .. } => {
                     row.slow.add_shared(1);
                     let (sender, answer) = oneshot::channel();
-                    later = Some(answer);
-                    let to = || Return::Connection(sender);
-                    server.slow.hand_over(&received, buffer, to)
+                    match server
+                        .slow
+                        .hand_over(reply, &received, buffer, || Return::Connection(sender))
+                    {
+                        // A client agent learns only on the slow path that a reverse name is unknown.
+                        0 if reply == Reply::Slow && asked.qtype != Some(rtype::PTR) => {
+                            return Next::Wait(answer);
+                        }
+                        0 => return Next::Defer(answer),
+                        octets => octets,
+                    }
                 }
             };
-            if octets > 0 {
-                let answer = buffer.get(..octets).unwrap_or_default();
-                push(&mut self.outgoing, answer);
-                later = None;
-            }
+            push(
+                &mut self.outgoing,
+                buffer.get(..octets).unwrap_or_default(),
+                row,
+                start,
+            );
+            Next::Answered
         });
-        if let Some(answer) = later
-            && let Ok(octets) = answer.await
-        {
-            push(&mut self.outgoing, &octets);
+        match next {
+            Next::Nothing => return false,
+            Next::Answered => {}
+            Next::Wait(answer) => self.push(answer.await.ok().as_deref(), start),
+            Next::Defer(answer) => self
+                .pending
+                .push(answer.map(move |it| (it.ok(), start)).boxed()),
         }
-        let message = self.outgoing.get(before + 2..);
-        message
-            .inspect(|message| row.answer(message, clock::now() - start, Count::add_shared))
-            .is_some()
+        true
+    }
+
+    /// Appends the slow path's answer to a query that arrived at `start`.
+    fn push(&mut self, answer: Option<&[u8]>, start: Instant) {
+        if let Some(answer) = answer {
+            push(&mut self.outgoing, answer, &self.server.counters.tcp, start);
+        }
     }
 
     async fn flush(&mut self) -> Result<(), CloseReason> {
@@ -275,10 +321,11 @@ fn missing(octets: &[u8]) -> usize {
     }
 }
 
-/// Appends a message with its length.
-fn push(outgoing: &mut Vec<u8>, message: &[u8]) {
+/// Appends an answer with its length, and counts it.
+fn push(outgoing: &mut Vec<u8>, message: &[u8], row: &Row, start: Instant) {
     if let Ok(length) = u16::try_from(message.len()) {
         outgoing.extend_from_slice(&length.to_be_bytes());
         outgoing.extend_from_slice(message);
+        row.answer(message, clock::now() - start, Count::add_shared);
     }
 }

@@ -20,7 +20,9 @@ pub(crate) use keys::declare as keys;
 pub use problem::Problem;
 pub(crate) use problem::{cut, nearest, shown};
 pub(crate) use tree::{DEPTH_MAX, Entry, Node, Place, Value};
-pub(crate) use values::{domain, from_field, headers, parse_domain};
+pub(crate) use values::{
+    domain, from_field, headers, name_servers, parse_domain, parse_name_server,
+};
 
 #[cfg(test)]
 pub(crate) use fields::snake_case;

@@ -2,10 +2,12 @@
 
 use std::fmt::Display;
 use std::mem;
+use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use itertools::Itertools as _;
 use serde::de::DeserializeOwned;
 
 use super::fields::{Dialect, Field, FromField};
@@ -100,6 +102,28 @@ pub(crate) fn parse_domain(text: &str) -> Result<String, String> {
         octets => Err(format!(
             "domain has {octets} octets, at most {DOMAIN_OCTETS_MAX} are allowed"
         )),
+    }
+}
+
+/// Reads a list of name servers, each once. The port is 53 where none is given.
+pub(crate) fn name_servers(field: &mut Field<'_>) -> Option<Vec<SocketAddr>> {
+    let wanted = "an IP address with an optional port as a string";
+    let all = field.list(|it| it.parse(wanted, |text| parse_name_server(text, 53)))?;
+    Some(all.into_iter().unique().collect())
+}
+
+/// Reads the IP address of a name server, with `port` unless the text has one.
+pub(crate) fn parse_name_server(text: &str, port: u16) -> Result<SocketAddr, &'static str> {
+    let bare = text.parse().map(|ip: IpAddr| SocketAddr::new(ip, port));
+    match bare.or_else(|_| text.parse()) {
+        Err(_) => {
+            Err("a name server needs an IP address, as in 10.0.0.1, 10.0.0.1:53 or [fd00::1]:53")
+        }
+        Ok(server) if server.ip().is_unspecified() || server.port() == 0 => {
+            Err("nothing can be sent to a wildcard address or to port 0")
+        }
+        Ok(_) if text.contains('%') => Err("give an address that needs no interface"),
+        Ok(server) => Ok(server),
     }
 }
 

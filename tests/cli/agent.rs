@@ -655,11 +655,11 @@ async fn flags_that_say_off_are_taken() {
         "-non-voting-server=false",
     ];
     Running::start(program(), &off).await.end("TERM").await;
-    let finished = herald(&["agent", "-dev", "-recursor=192.0.2.1"]).await;
+    let finished = herald(&["agent", "-dev", "-primary-gateway=192.0.2.1"]).await;
     finished.is(
         1,
         "",
-        "==> flag -recursor: recursors: is not supported yet\n",
+        "==> flag -primary-gateway: primary_gateways: is not supported yet\n",
     );
 }
 

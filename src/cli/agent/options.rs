@@ -132,6 +132,8 @@ flags! {
     "protocol" Number("version") => "protocol",
     /// Version of the servers' own protocol: 3.
     "raft-protocol" Number("version") => "raft_protocol",
+    /// Name server for names outside herald's zones; may be repeated.
+    "recursor" Item("address") => "recursors",
     /// Join the members that were known before, although this agent had left.
     "rejoin" Boolean => "rejoin_after_leave",
     /// Time between two attempts of `-retry-join`. Default 30s.
@@ -191,8 +193,6 @@ flags! {
     "primary-gateway" Item("address") => "primary_gateways" hidden,
     /// Whether a server never votes: only false.
     "read-replica" Boolean => "read_replica" hidden,
-    /// Name server for other domains.
-    "recursor" Item("address") => "recursors" hidden,
     /// Log to syslog: only false.
     "syslog" Boolean => "enable_syslog" hidden,
     /// Directory of another page for people.

@@ -10,16 +10,16 @@ mod agent;
 mod reverse;
 mod snippets;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
-use anyhow::{Result, anyhow, bail, ensure};
+use anyhow::{Result, anyhow};
 use clap::ValueEnum as _;
 use itertools::Itertools;
 
 use self::snippets::{Forwarding, Resolver};
 use super::connection::Connection;
 use super::{Exit, flags, print};
-use crate::document::parse_domain;
+use crate::document::{parse_domain, parse_name_server};
 use crate::types::Network;
 
 /// The port of `-dns-addr` where it names none.
@@ -85,18 +85,6 @@ impl Options {
     }
 }
 
-fn parse_server(text: &str) -> Result<SocketAddr> {
-    let bare = text.parse().map(|ip: IpAddr| SocketAddr::new(ip, PORT));
-    let Ok(server) = bare.or_else(|_| text.parse()) else {
-        bail!("a resolver needs an IP address, as in 10.0.0.1, 10.0.0.1:53 or [fd00::1]:53");
-    };
-    ensure!(
-        !server.ip().is_unspecified() && server.port() != 0,
-        "a resolver cannot send to a wildcard address or to port 0"
-    );
-    ensure!(
-        !text.contains('%'),
-        "give an address that needs no interface"
-    );
-    Ok(server)
+fn parse_server(text: &str) -> Result<SocketAddr, &'static str> {
+    parse_name_server(text, PORT)
 }

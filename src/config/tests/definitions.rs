@@ -350,13 +350,13 @@ fn so_many_mistakes_are_told_and_no_more() {
 #[test]
 fn every_mistake_is_told_at_once() {
     let complaints = complaint(
-        "{\"recursors\": [\"192.0.2.1\"],\n\"serevr\": true,\n\"ui\": 1,\n\"services\": [\n\
+        "{\"primary_gateways\": [\"192.0.2.1\"],\n\"serevr\": true,\n\"ui\": 1,\n\"services\": [\n\
          {\"name\": 1, \"port\": 1},\n{\"name\": \"b\", \"prt\": 2, \"tags\": \"x\"}]}",
     );
     assert_eq!(
         complaints.lines().collect::<Vec<_>>(),
         [
-            "c.json:1: recursors: is not supported yet",
+            "c.json:1: primary_gateways: is not supported yet",
             "c.json:2: invalid config key serevr, did you mean server?",
             "c.json:3: ui: expected a boolean, found 1",
             "c.json:5: services.item 1.name: expected a string, found 1",

@@ -438,14 +438,14 @@ fn whole_numbers_may_be_written_with_a_point() {
 #[test]
 fn keys_of_features_to_come_are_refused_by_name_unless_they_ask_for_nothing() {
     assert_eq!(
-        complaint("{\n\"recursors\": [\"192.0.2.1\"]}"),
-        "c.json:2: recursors: is not supported yet"
+        complaint("{\n\"primary_gateways\": [\"192.0.2.1\"]}"),
+        "c.json:2: primary_gateways: is not supported yet"
     );
     assert!(complaint(r#"{"ports": {"https": 8501}}"#).contains("ports.https: is not supported"));
     assert!(complaint(r#"{"protocol": 4}"#).contains("protocol: is not supported yet"));
     assert!(complaint(r#"{"disable_update_check": false}"#).contains("not supported yet"));
     assert!(complaint(r#"{"acl": {"enabled": true}}"#).contains("acl: is not supported yet"));
-    let quiet = r#"{"recursors": [], "enable_debug": false, "acl": {}, "log_file": "",
+    let quiet = r#"{"primary_gateways": [], "enable_debug": false, "acl": {}, "log_file": "",
         "disable_update_check": true, "protocol": 3, "raft_protocol": 3,
         "ui_content_path": "/ui/", "discovery_max_stale": "0s", "ports": {"https": -1}, "encrypt_verify_incoming": null}"#;
     assert!(read(quiet).is_ok());
@@ -875,5 +875,35 @@ mod arbitrary {
                 prop_assert_eq!(assemble::read(&twice).is_ok(), once);
             }
         }
+    }
+}
+
+#[test]
+fn recursors_are_addresses_of_other_machines() {
+    let config = read(r#"{"recursors": ["192.0.2.1", "[fd00::1]:5353", "192.0.2.1:53"]}"#).unwrap();
+    let addresses = config.answers.recursors.addresses;
+    assert_eq!(format!("{addresses:?}"), "[192.0.2.1:53, [fd00::1]:5353]");
+    for (content, expected) in [
+        (r#"{"recursors": ["ns.example"]}"#, "needs an IP address"),
+        (r#"{"recursors": ["0.0.0.0"]}"#, "wildcard address"),
+        (
+            r#"{"recursors": ["127.0.0.1:8600"]}"#,
+            "is this agent itself",
+        ),
+        (
+            r#"{"recursors": ["127.0.0.9:8600"], "client_addr": "0.0.0.0"}"#,
+            "is this agent itself",
+        ),
+        (
+            r#"{"dns_config": {"recursor_strategy": "any"}}"#,
+            "neither sequential nor random",
+        ),
+        (
+            r#"{"dns_config": {"recursor_timeout": "0s"}}"#,
+            "from 1ms to 1m0s",
+        ),
+    ] {
+        let complaint = complaint(content);
+        assert!(complaint.contains(expected), "{complaint}");
     }
 }

@@ -3,11 +3,13 @@
 //!
 //! `question` decodes, `subject` reads the name, `service`, `node`, `zone` and `reverse` say which
 //! records there are, `encode` writes them over the query. Nothing here locks, allocates (once the
-//! names asked are known) or waits. `elsewhere` has another datacenter's views answer.
+//! names asked are known) or waits. `elsewhere` has another datacenter's views answer, and `handover`
+//! picks the queries for the recursors.
 //!
 //! **Invariant**: an accepted query always gets a reply.
 
 mod elsewhere;
+mod handover;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -117,7 +119,7 @@ impl Responder {
         self.tools.begin(query, known);
         let packet = decode(buffer, received.length, &mut self.asked);
         let edns = self.asked.edns.as_ref();
-        let octets_max = octets_max(received, edns, settings);
+        let octets_max = received.answer_max(edns.map(|it| it.size), settings).into();
         let bare = |buffer: &mut [u8], rcode| {
             let mut message = Message::new(buffer, settings, zone, HEADER_OCTETS, octets_max, edns);
             Reply::Send(message.finish(refusal(rcode), edns, &[]))
@@ -144,6 +146,9 @@ impl Responder {
                 self.last.stale = self.tools.stale;
                 self.last.partial = self.tools.is_partial;
                 self.last.failed_over = self.tools.failed_over.is_some();
+                if settings.has_recursors() {
+                    return exchange.offer_alias(buffer, reply);
+                }
                 reply
             }
         }
@@ -171,15 +176,6 @@ impl Handler for Responder {
     fn asked(&self) -> handler::QuerySummary {
         self.last
     }
-}
-
-/// Most octets of a reply.
-fn octets_max(received: &ReceivedQuery, edns: Option<&Edns>, settings: &Settings) -> usize {
-    let octets = match received.transport {
-        Transport::Tcp => u16::MAX,
-        Transport::Udp => settings.datagram_max(received.source.ip(), edns.map(|edns| edns.size)),
-    };
-    octets.into()
 }
 
 fn refusal(rcode: Rcode) -> Conclusion {
@@ -215,7 +211,7 @@ impl Exchange<'_> {
             return self.refuse(buffer, Rcode::Refused);
         }
         match self.settings.home(self.name) {
-            Home::Outside => self.refuse(buffer, Rcode::Refused),
+            Home::Outside => self.forward(buffer),
             Home::Slow => Reply::Slow,
             Home::Catalog(zone) => self.answer_catalog(tools, sites, buffer, zone),
             Home::Reverse(zone) => self.answer_reverse(tools, buffer, zone),
@@ -365,7 +361,7 @@ impl Exchange<'_> {
         };
         match verdict {
             Some(verdict) => self.conclude(tools, &mut message, verdict, age),
-            None => Reply::Slow,
+            None => self.forward(buffer),
         }
     }
 

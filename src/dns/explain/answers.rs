@@ -86,31 +86,31 @@ async fn ask(
     };
     let mut buffer = query.clone();
     buffer.resize(OCTETS_MAX, 0);
-    match responder.handle(&received, &mut buffer) {
-        Reply::Send(octets) => {
-            buffer.truncate(octets);
-            return buffer;
-        }
-        Reply::Drop => return Vec::new(),
-        Reply::Slow => {}
-    }
     let settings = help.settings.load_full();
-    match help.zones.answer(&query, &received, &settings).await {
-        Answer::Made(answer) => return answer,
-        Answer::Failed => return Vec::new(),
-        Answer::NotCovered => {}
+    let (step, message) = match responder.handle(&received, &mut buffer) {
+        Reply::Slow => {
+            match help.zones.answer(&query, &received, &settings).await {
+                Answer::Made(answer) => return answer,
+                Answer::Failed => return Vec::new(),
+                Answer::NotCovered => {}
+            }
+            let attempt = |known: &UpstreamFacts| responder.attempt(&received, &mut buffer, known);
+            let settled = help
+                .behind
+                .settle(&help.datacenters, clock::now() + ASK, attempt);
+            settled.await.unwrap_or((Reply::Drop, Vec::new()))
+        }
+        step => (step, step.message(&received, &buffer).to_vec()),
+    };
+    let completion = || {
+        help.recursors
+            .complete(step, &message, &received, &settings)
+    };
+    match step {
+        Reply::Forward => completion().await.answer.unwrap_or_default(),
+        Reply::Alias { .. } => completion().await.answer.unwrap_or(message),
+        _ => message,
     }
-    let attempt =
-        |known: &UpstreamFacts| match responder.handle_knowing(&received, &mut buffer, known) {
-            Reply::Send(octets) => Ok(buffer.get(..octets).map(<[u8]>::to_vec)),
-            Reply::Drop => Ok(None),
-            Reply::Slow => responder.lacks().map_or(Ok(None), Err),
-        };
-    let settled = help
-        .behind
-        .settle(&help.datacenters, clock::now() + ASK, attempt)
-        .await;
-    settled.unwrap_or_default()
 }
 
 /// A query as stub resolvers send it, with RD.

@@ -79,6 +79,10 @@ pub(super) fn find(
 ) -> Rule {
     let settings = context.settings;
     match settings.home(name) {
+        Home::Outside if settings.has_recursors() => Rule::new(
+            "outside",
+            "in none of herald's zones: the recursors answer it",
+        ),
         Home::Outside => {
             let zones = settings.catalog_zones().map(text).join(" and ");
             let meaning = format!("below neither {zones} nor arpa. nor a zone from a file");
@@ -376,6 +380,9 @@ fn reverse_name(
             let meaning = format!("{ip}, the address of an instance of service {service:?}");
             rule(meaning).with_node_ttl(settings)
         }
+        None if settings.has_recursors() => rule(format!(
+            "{ip}, which no node and no instance has: the recursors answer it"
+        )),
         None => denied(&format!("{ip}, which no node and no instance has")),
     }
 }

@@ -10,6 +10,7 @@ use crate::types::{Datacenter, Network};
 
 use super::name::{NAME_OCTETS_MAX, Name, count_labels, wire_from_text};
 use super::options::{Options, SettingsError, Soa};
+use super::recursors::options::RecursorOptions;
 
 /// Longest TTL, in seconds (RFC 2181 §8).
 pub(super) const TTL_SECONDS_MAX: u64 = 0x7fff_ffff;
@@ -125,7 +126,7 @@ pub struct Settings {
     udp_response_max: (u16, u16),
     own_networks: Vec<Network>,
     pub(super) edns_size: u16,
-    pub(super) recursion_available: bool,
+    pub(super) recursors: RecursorOptions,
 }
 
 impl Settings {
@@ -188,7 +189,7 @@ impl Settings {
             },
             own_networks: options.own_networks,
             edns_size: options.edns_size,
-            recursion_available: options.recursion_available,
+            recursors: options.recursors,
         })
     }
 
@@ -214,6 +215,11 @@ impl Settings {
             [_, alternative] if alternative.wire == zone.wire => alternative,
             _ => self.primary(),
         }
+    }
+
+    /// Whether recursors answer outside names and unknown reverse names.
+    pub(super) fn has_recursors(&self) -> bool {
+        !self.recursors.addresses.is_empty()
     }
 
     /// Octets of the largest datagram to `client`, which takes `accepted`: 512 where it has said

@@ -56,7 +56,7 @@ fn the_longest_zone_is_a_names_home() {
 }
 
 #[test]
-fn recursors_take_what_no_zone_covers() {
+fn a_static_root_zone_takes_what_no_other_zone_covers() {
     let mut options = options();
     options.slow_zones = vec![".".to_owned()];
     let settings = Settings::new(options).unwrap();

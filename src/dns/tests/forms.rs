@@ -257,8 +257,7 @@ fn names_of_the_slow_path_leave_the_buffer_as_it_was() {
 #[test]
 fn recursors_set_ra_and_take_unknown_reverse_names() {
     let mut world = World::with(|options| {
-        options.slow_zones = vec![".".to_owned()];
-        options.recursion_available = true;
+        options.recursors.addresses = vec![([192, 0, 2, 53], 53).into()];
     });
     world.node("n1", "10.0.0.1");
     let answer = world.ask(&ask("n1.node.consul", "A"));
@@ -266,7 +265,7 @@ fn recursors_set_ra_and_take_unknown_reverse_names() {
     let unknown = ask("9.9.9.9.in-addr.arpa", "PTR").octets();
     assert_eq!(
         world.raw(&unknown, crate::dns::Transport::Udp),
-        Err(Reply::Slow)
+        Err(Reply::Forward)
     );
     assert_eq!(
         world
