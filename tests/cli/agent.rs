@@ -83,7 +83,7 @@ async fn a_configuration_whose_zones_no_agent_could_serve_is_not_valid() {
     std::fs::write(&zone, "$TTL 60\n@ IN NONSENSE x\n").unwrap();
     let refused = validate().await;
     let start = format!(
-        "Config validation failed: zones_dir: bad zone file {}: ",
+        "Config validation failed: zones_dir: bad zone file {}:2: ",
         zone.display()
     );
     assert!(

@@ -2,13 +2,12 @@
 //!
 //! A directory holds a file for each zone, `<origin>.zone`. Owns reading the files and the size
 //! of an answer; when a query comes here is decided by `answer`, that it is answered in time is
-//! `slow`.
+//! `slow`. `entries` cuts a file into directives and records, and `records` makes the zone of them.
 //!
 //! **Invariant**: what the parser cannot digest is refused before or while it parses; a bad file
 //! is an error at start and never a panic.
 
 use std::io;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::{Arc, Mutex};
@@ -21,17 +20,20 @@ use hickory_server::net::NetError;
 use hickory_server::net::runtime::TokioTime;
 use hickory_server::net::xfer::Protocol;
 use hickory_server::server::{Request, RequestHandler, ResponseHandler, ResponseInfo};
-use hickory_server::store::file::{FileConfig, FileZoneHandler};
-use hickory_server::zone_handler::{AxfrPolicy, Catalog, MessageResponse, ZoneType};
+use hickory_server::store::in_memory::InMemoryZoneHandler;
+use hickory_server::zone_handler::{Catalog, MessageResponse};
 
 use super::handler::{ReceivedQuery, Transport};
 use super::settings::Settings;
+use entries::Refusal;
+
+mod entries;
+mod records;
+#[cfg(test)]
+mod tests;
 
 /// Ending of a zone file's name.
 const EXTENSION: &str = "zone";
-
-/// Longest line, in octets. No record's text needs more than a few hundred.
-const LINE_OCTETS_MAX: usize = 4_095;
 
 /// Longest file.
 const FILE_OCTETS_MAX: u64 = 64 * 1024 * 1024;
@@ -74,10 +76,13 @@ pub enum ZonesError {
         source: io::Error,
     },
     /// A file is not a zone.
-    #[error("bad zone file {path}: {reason}", path = .path.display())]
+    #[error("bad zone file {path}{line}: {reason}", path = .path.display(),
+        line = .line.map(|line| format!(":{line}")).unwrap_or_default())]
     Bad {
         /// The file.
         path: PathBuf,
+        /// The line at fault, counted from 1; none if the whole file is at fault.
+        line: Option<usize>,
         /// What is wrong with it.
         reason: String,
     },
@@ -93,13 +98,9 @@ impl StaticZones {
     /// not for async code.
     ///
     /// # Errors
-    /// The directory or a zone file cannot be read, or a zone file is malformed: it names file and
-    /// reason.
+    /// The directory or a zone file cannot be read, or a zone file is malformed: it names file,
+    /// line and reason.
     pub fn load(directory: &Path) -> Result<Self, ZonesError> {
-        let unreadable = |path: &Path| {
-            let path = path.to_owned();
-            move |source| ZonesError::Read { path, source }
-        };
         let mut paths = Vec::new();
         for entry in std::fs::read_dir(directory).map_err(unreadable(directory))? {
             let path = entry.map_err(unreadable(directory))?.path();
@@ -114,9 +115,7 @@ impl StaticZones {
         let mut catalog = Catalog::new();
         let mut origins = Vec::new();
         for path in paths {
-            let valid = validate(&path).map_err(unreadable(&path))?;
-            let parsed = valid.and_then(|()| parse(&path));
-            let (origin, zone) = parsed.map_err(|reason| ZonesError::Bad { path, reason })?;
+            let (origin, zone) = read(&path)?;
             origins.push(origin.to_ascii());
             catalog.upsert(origin.into(), vec![Arc::new(zone)]);
         }
@@ -178,48 +177,37 @@ impl StaticZones {
     }
 }
 
-/// Refuses what the parser cannot be trusted with: lines, and so tokens, of great length, and
-/// files that pull in others.
-fn validate(path: &Path) -> io::Result<Result<(), String>> {
-    let octets = std::fs::metadata(path)?.len();
+/// Reads the zone that the file at `path` is named after.
+fn read(path: &Path) -> Result<(Name, InMemoryZoneHandler), ZonesError> {
+    let bad = |Refusal { line, reason }| ZonesError::Bad {
+        path: path.to_owned(),
+        line,
+        reason,
+    };
+    let octets = std::fs::metadata(path).map_err(unreadable(path))?.len();
     if octets > FILE_OCTETS_MAX {
-        return Ok(Err(format!(
-            "{octets} octets long, at most {FILE_OCTETS_MAX} are read"
-        )));
+        let reason = format!("{octets} octets long, at most {FILE_OCTETS_MAX} are read");
+        return Err(bad(Refusal::of_file(reason)));
     }
-    let text = std::fs::read(path)?;
-    for (line, number) in text.split(|octet| *octet == b'\n').zip(1_usize..) {
-        let octets = line.len();
-        if octets > LINE_OCTETS_MAX {
-            return Ok(Err(format!(
-                "line {number} has {octets} octets, at most {LINE_OCTETS_MAX} are read"
-            )));
-        }
-        if line.starts_with(b"$INCLUDE") {
-            return Ok(Err(format!("line {number}: $INCLUDE is not supported")));
-        }
-    }
-    Ok(Ok(()))
+    let origin = origin_of(path).map_err(Refusal::of_file).map_err(bad)?;
+    let file = std::fs::read(path).map_err(unreadable(path))?;
+    let zone = records::read(&origin, &file).map_err(bad)?;
+    Ok((origin, zone))
 }
 
-fn parse(path: &Path) -> Result<(Name, FileZoneHandler), String> {
+fn origin_of(path: &Path) -> Result<Name, String> {
     let stem = path.file_stem().and_then(|stem| stem.to_str());
     let stem = stem.ok_or("its name is not text")?;
     let mut origin = Name::from_str(stem)
         .map_err(|error| format!("{stem:?} is not a domain name: {error}"))?
         .to_lowercase();
     origin.set_fqdn(true);
-    let file = FileConfig {
-        zone_path: path.to_owned(),
-    };
-    let load = || {
-        let deny = AxfrPolicy::Deny;
-        FileZoneHandler::try_from_config(origin.clone(), ZoneType::Primary, deny, None, &file)
-    };
-    // The parser has met inputs before that it paniced on.
-    let zone = catch_unwind(AssertUnwindSafe(load))
-        .map_err(|_| "the parser failed on it".to_owned())??;
-    Ok((origin, zone))
+    Ok(origin)
+}
+
+fn unreadable(path: &Path) -> impl FnOnce(io::Error) -> ZonesError {
+    let path = path.to_owned();
+    move |source| ZonesError::Read { path, source }
 }
 
 /// Takes the response that the catalog makes.

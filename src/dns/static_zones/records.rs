@@ -1,0 +1,217 @@
+//! Makes a zone of the entries of a file.
+//!
+//! hickory parses names, TTLs, types and data. It gets one record at a time, because its errors
+//! name no line, and because it skips some faults when it reads a whole file.
+//!
+//! **Invariant**: each record of the file is in the zone, or the file is refused. Records with the
+//! same name, type and data are one (RFC 2181 §5).
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::str::FromStr;
+
+use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType, RrKey};
+use hickory_proto::serialize::binary::BinEncodable;
+use hickory_proto::serialize::txt::{ParseError, Parser, parse_ttl};
+use hickory_server::store::in_memory::InMemoryZoneHandler;
+use hickory_server::zone_handler::{AxfrPolicy, ZoneType};
+
+use super::entries::{self, Entry, Refusal};
+
+/// The reason against a first record that begins with a blank.
+pub(super) const NO_NAME: &str = "the first record has no name: its line begins with a blank";
+
+/// The reason against a first record without a TTL.
+pub(super) const NO_TTL: &str = "the record has no TTL, and no $TTL comes before it";
+
+/// Reads `file` as the zone `apex`.
+pub(super) fn read(apex: &Name, file: &[u8]) -> Result<InMemoryZoneHandler, Refusal> {
+    let mut reader = Reader {
+        zone: InMemoryZoneHandler::empty(apex.clone(), ZoneType::Primary, AxfrPolicy::Deny),
+        apex,
+        origin: apex.clone(),
+        default_ttl: None,
+        previous: None,
+    };
+    entries::for_each(file, |entry| {
+        // hickory has panicked on bad input before.
+        catch_unwind(AssertUnwindSafe(|| reader.take(entry)))
+            .unwrap_or_else(|_| Err("the parser failed on it".to_owned()))
+    })?;
+    let soa = RrKey::new(apex.into(), RecordType::SOA);
+    if !reader.zone.records_get_mut().contains_key(&soa) {
+        let reason = format!("an SOA record must be present at {apex}");
+        return Err(Refusal::of_file(reason));
+    }
+    Ok(reader.zone)
+}
+
+/// The zone so far, and what the next entry inherits.
+struct Reader<'a> {
+    zone: InMemoryZoneHandler,
+    apex: &'a Name,
+    /// The name that relative names end in.
+    origin: Name,
+    default_ttl: Option<u32>,
+    /// Name and TTL of the record before.
+    previous: Option<(Name, u32)>,
+}
+
+impl Reader<'_> {
+    fn take(&mut self, entry: &Entry<'_>) -> Result<(), String> {
+        let (name, rest) = match entry.words.as_slice() {
+            [first, values @ ..] if first.starts_with('$') => return self.direct(first, values),
+            ["@", rest @ ..] if !entry.is_indented => (self.origin.clone(), rest),
+            [first, rest @ ..] if !entry.is_indented => (name(first, Some(&self.origin))?, rest),
+            rest => (self.previous.as_ref().ok_or(NO_NAME)?.0.clone(), rest),
+        };
+        let (ttl, record_type, fields) = ttl_and_type(rest)?;
+        let data = data(record_type, fields, &self.origin)?;
+        // RFC 2308 §4 has $TTL stand in for a missing TTL; without it RFC 1035 §5.1 takes the last.
+        let last_ttl = self.previous.as_ref().map(|(_, ttl)| *ttl);
+        let ttl = ttl.or(self.default_ttl).or(last_ttl).ok_or(NO_TTL)?;
+        self.previous = Some((name.clone(), ttl));
+        self.insert(Record::from_rdata(name, ttl, data))
+    }
+
+    /// Follows a directive.
+    fn direct(&mut self, directive: &str, values: &[&str]) -> Result<(), String> {
+        match (directive.to_ascii_uppercase().as_str(), values) {
+            ("$ORIGIN", [value]) => self.origin = name(value, None)?,
+            ("$TTL", [value]) => {
+                let ttl = parse_ttl(value).map_err(|_| format!("{value:?} is not a TTL"))?;
+                self.default_ttl = Some(ttl);
+            }
+            ("$ORIGIN" | "$TTL", _) => return Err(format!("{directive} takes one value")),
+            ("$INCLUDE", _) => return Err("$INCLUDE is not supported".to_owned()),
+            _ => return Err(format!("unknown directive {directive:?}")),
+        }
+        Ok(())
+    }
+
+    fn insert(&mut self, record: Record) -> Result<(), String> {
+        let (name, record_type, apex) = (record.name.clone(), record.record_type(), self.apex);
+        if !apex.zone_of(&name) {
+            return Err(format!("{name} is outside the zone {apex}"));
+        }
+        if record_type == RecordType::SOA && name != *apex {
+            return Err(format!("the SOA record belongs at {apex}, not at {name}"));
+        }
+        let key = RrKey::new((&name).into(), record_type);
+        if let Some(set) = self.zone.records_get_mut().get(&key) {
+            let is_copy = set
+                .records_without_rrsigs()
+                .any(|it| it.data == record.data);
+            match record_type {
+                _ if is_copy && record_type != RecordType::SOA => return Ok(()),
+                // A name has one of these; hickory would keep either and drop the other.
+                RecordType::SOA | RecordType::CNAME | RecordType::ANAME => {
+                    return Err(format!("{name} has a second {record_type} record"));
+                }
+                _ => {}
+            }
+        }
+        // Of hickory's reasons to refuse a record, only RFC 1034 §3.6.2 is left.
+        if !self.zone.upsert_mut(record, 0) {
+            return Err(format!("{name} has a CNAME beside other data"));
+        }
+        Ok(())
+    }
+}
+
+fn name(word: &str, origin: Option<&Name>) -> Result<Name, String> {
+    let mut name =
+        Name::parse(word, origin).map_err(|_| format!("{word:?} is not a domain name"))?;
+    name.set_fqdn(true);
+    Ok(name)
+}
+
+/// Reads the words after a record's name up to its type. Returns the fields of its data too.
+fn ttl_and_type<'a>(
+    mut words: &'a [&'a str],
+) -> Result<(Option<u32>, RecordType, &'a [&'a str]), String> {
+    let mut ttl = None;
+    // TTL and class are optional, and come in either order.
+    while let [word, rest @ ..] = words {
+        words = rest;
+        let upper = word.to_ascii_uppercase();
+        if let Ok(seconds) = parse_ttl(word) {
+            if ttl.replace(seconds).is_some() {
+                return Err("the record has two TTLs".to_owned());
+            }
+        } else if let Ok(class) = DNSClass::from_str(&upper) {
+            if class != DNSClass::IN {
+                return Err(format!("class {class} is not served, only IN"));
+            }
+        } else {
+            let unknown = |_| format!("unknown type or class {word:?}");
+            return Ok((ttl, RecordType::from_str(&upper).map_err(unknown)?, rest));
+        }
+    }
+    Err("the record has no type".to_owned())
+}
+
+/// Has hickory parse the data of one record.
+fn data(record_type: RecordType, fields: &[&str], origin: &Name) -> Result<RData, String> {
+    let bad = |reason: String| format!("bad {record_type} record {:?}: {reason}", fields.join(" "));
+    if fields.is_empty() {
+        return Err(format!("the {record_type} record has no data"));
+    }
+    if let Some(extra) = fields_max(record_type).and_then(|count| fields.get(count)) {
+        return Err(bad(format!("{extra:?} is one field too many")));
+    }
+    let mut line = format!("@ 0 {record_type}");
+    for field in fields {
+        // hickory knows quotes only outside parentheses, and takes `@` and `$` as data only inside.
+        if field.starts_with('"') {
+            line.extend([" ", field]);
+        } else if *field == "@" && has_names(record_type) {
+            // RFC 1035 §5.1: this is the origin. hickory knows that only for a record's own name.
+            line.extend([" ", &origin.to_ascii()]);
+        } else {
+            line.extend([" (", field, ")"]);
+        }
+    }
+    let parsed = Parser::new(line, None, Some(origin.clone())).parse();
+    let (_, sets) = parsed.map_err(|error| bad(reason(&error)))?;
+    let record = sets
+        .values()
+        .find_map(|set| set.records_without_rrsigs().next());
+    let data = &record.ok_or("the parser found no record")?.data;
+    // Data that cannot be encoded, such as too long a string, would fail each answer.
+    data.to_bytes().map_err(|error| bad(error.to_string()))?;
+    Ok(data.clone())
+}
+
+/// Tells whether the data of a type is only names and numbers.
+fn has_names(record_type: RecordType) -> bool {
+    use RecordType::{ANAME, CNAME, MX, NS, PTR, SOA, SRV};
+    matches!(record_type, ANAME | CNAME | MX | NS | PTR | SOA | SRV)
+}
+
+/// Counts the fields of the types for which hickory ignores further ones.
+fn fields_max(record_type: RecordType) -> Option<usize> {
+    use RecordType as Type;
+    match record_type {
+        Type::A | Type::AAAA | Type::ANAME | Type::CNAME | Type::NS | Type::PTR => Some(1),
+        Type::HINFO | Type::MX => Some(2),
+        Type::CAA => Some(3),
+        Type::SRV => Some(4),
+        Type::NAPTR => Some(6),
+        Type::SOA => Some(7),
+        _ => None,
+    }
+}
+
+/// Words hickory's error for an operator.
+fn reason(error: &ParseError) -> String {
+    match error {
+        ParseError::MissingToken(field) => format!("{field} is missing"),
+        ParseError::ParseTime(word) => format!("{word:?} is not a number of 32 bits"),
+        ParseError::ParseInt(error) => format!("bad number: {error}"),
+        ParseError::UnsupportedRecordType(_) => "the type is not supported".to_owned(),
+        ParseError::AddrParse(error) => error.to_string(),
+        ParseError::Lexer(error) => error.to_string(),
+        ParseError::Proto(_) => "a name or value in it is malformed".to_owned(),
+        other => other.to_string(),
+    }
+}
