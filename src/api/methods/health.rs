@@ -78,9 +78,7 @@ impl Read for ServiceNodes {
 
     /// Servers of Consul select by health only from 1.19 on.
     fn keeps(&self, row: &CheckServiceNode<'_>) -> bool {
-        let health = self.service.selection.health;
-        let mut checks = row.checks.iter().flatten();
-        checks.all(|check| health.takes(check.status.parse().unwrap_or(Status::Critical)))
+        self.service.selection.health.takes(row.status())
     }
 }
 

@@ -57,6 +57,11 @@ record! {
         "ServiceKind" kind: Text<'a>,
         "Source" source: super::QuerySource<'a>,
         "UseServiceKind" use_kind: bool,
+        // Agents of herald select by these. No names mean all services.
+        "HealthFilterType" health_filter: i64 [later],
+        "NodeMetaFilters" node_meta: Option<Map<'a, Text<'a>>> [later],
+        "ServiceNames" service_names: Vec<Text<'a>> [later],
+        "ServiceTags" service_tags: Vec<Text<'a>> [later],
         flatten { options: QueryOptions<'a> }
     }
 }

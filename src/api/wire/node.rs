@@ -5,7 +5,9 @@ use std::time::Duration;
 use super::rest::{CheckRest, RestRecord as _, ServiceRest};
 use super::{Map, NodeService, Text, record};
 use crate::store::catalog::{CheckEntry, Instance, NodeEntry};
-use crate::types::{Check, CheckDefinition, Datacenter, Meta, Node as Model, NodeId, Service};
+use crate::types::{
+    Check, CheckDefinition, Datacenter, Meta, Node as Model, NodeId, Service, Status,
+};
 
 record! {
     /// A node.
@@ -139,6 +141,11 @@ impl<'a> HealthCheck<'a> {
             modify_index: entry.modify_index.0,
             ..Self::plain(&entry.check, node.node.name.as_str(), service)
         }
+    }
+
+    /// Reads the status. An unknown one counts as critical.
+    pub(crate) fn status(&self) -> Status {
+        self.status.parse().unwrap_or(Status::Critical)
     }
 
     /// The check itself, without its indexes; `service` is the one that it belongs to.

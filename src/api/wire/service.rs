@@ -4,7 +4,7 @@ use super::node::{addresses_of, filled, id_of, meta_of, texts};
 use super::rest::{RestRecord as _, ServiceRest};
 use super::{HealthCheck, Map, Node, Part, Raw, Text, record};
 use crate::store::catalog::{Instance, NodeEntry};
-use crate::types::{Datacenter, Service};
+use crate::types::{Datacenter, Service, Status};
 
 record! {
     /// A service on a node.
@@ -241,6 +241,12 @@ impl<'a> CheckServiceNode<'a> {
             service: Some(NodeService::new(instance)),
             doubted: false,
         }
+    }
+
+    /// Gives the worst status of the checks. An instance without checks passes.
+    pub(crate) fn status(&self) -> Status {
+        let statuses = self.checks.iter().flatten().map(HealthCheck::status);
+        statuses.max().unwrap_or(Status::Passing)
     }
 }
 

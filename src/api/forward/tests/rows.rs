@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::api::answer::{Answer, RowSource};
-use crate::api::methods::{catalog, coordinate, health};
+use crate::api::methods::{catalog, coordinate, health, internal};
 use crate::api::wire::{
     Decode as _, DecodeError, Map, QueryMeta, ServiceRequest, ServicesReply, answer_field, decode,
     encode,
@@ -94,6 +94,8 @@ fn failing_rows_of_a_server_that_ignores_passing_are_left_out() {
         let (passing, failing): (Vec<_>, Vec<_>) =
             rows(HealthFilter::All).into_iter().partition(passes);
         assert_eq!(rows(HealthFilter::Passing), passing);
+        let dumped = shown::<internal::ServiceDump>(HealthFilter::Passing, octets);
+        assert_eq!(dumped.unwrap(), passing);
         left_out += failing.len();
     }
     assert!(left_out > 0);

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::api::wire::{CheckServiceNode, HealthCheck, Map, NodeInfo, Text, filled, record};
+use crate::api::wire::{CheckServiceNode, Map, NodeInfo, Text, filled, record};
 use crate::types::Status;
 
 /// The key of a service's metadata that names the system which has registered it.
@@ -72,7 +72,7 @@ impl<'a> ServiceSummary<'a> {
             let sources = meta.filter(|(key, value)| key == EXTERNAL_SOURCE && !value.is_empty());
             parts.sources.extend(sources.map(|(_, value)| value));
             for check in row.checks.iter().flatten() {
-                parts.checks.add(status_of(check));
+                parts.checks.add(check.status());
             }
         }
         services.into_iter().map(|(name, mut parts)| {
@@ -101,7 +101,7 @@ impl<'a> CatalogSummary<'a> {
             // By the id of the instance; the node's own checks have an empty one.
             let mut worst = BTreeMap::new();
             for check in row.checks.into_iter().flatten() {
-                let status = status_of(&check);
+                let status = check.status();
                 checks.entry(check.name).or_default().add(status);
                 let known = worst.entry(check.service_id).or_insert(status);
                 *known = status.max(*known);
@@ -138,8 +138,4 @@ impl HealthSummary<'_> {
             Status::Critical => &mut self.critical,
         } += 1;
     }
-}
-
-fn status_of(check: &HealthCheck<'_>) -> Status {
-    check.status.parse().unwrap_or(Status::Critical)
 }

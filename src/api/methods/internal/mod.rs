@@ -1,11 +1,14 @@
 //! `Internal`: events, keys, and what pages for people show.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
+
+use itertools::Either;
 
 use super::select::all_instances;
 use crate::api::method::{Read, Write};
 use crate::api::rpc::{Methods, decode, token};
-use crate::api::selection::Selection;
+use crate::api::selection::{HealthFilter, Selection, instances_of};
 use crate::api::server::Server;
 use crate::api::wire::{
     self, CheckServiceNode, DatacenterRequest, Encoded, EventFireRequest, KeyringReply,
@@ -20,7 +23,7 @@ use crate::rpc::{Call, CallResult, Fault};
 use crate::store::Scope;
 use crate::store::State;
 use crate::store::catalog::{NodeEntry, WatchKey};
-use crate::types::{Datacenter, NodeName, RequestContext};
+use crate::types::{Datacenter, NodeName, RequestContext, ServiceName};
 
 /// What a caller is told that has proven nothing about itself, before it learns or changes a key.
 const UNVERIFIED: &str = "gossip keys are listed and changed here only for callers with a verified \
@@ -149,9 +152,11 @@ impl Read for NodeDump {
     }
 }
 
-/// Lists all instances with their nodes and checks.
+/// Lists the instances of all services, or of the named ones, with their nodes and checks.
 #[derive(Debug)]
 pub(crate) struct ServiceDump {
+    /// `None` means all services. A name that no service can have is left out.
+    names: Option<BTreeSet<ServiceName>>,
     /// Whether only proxies or gateways are asked for, of which there are none.
     in_mesh: bool,
     selection: Selection,
@@ -164,9 +169,22 @@ impl Read for ServiceDump {
     type Row<'a> = CheckServiceNode<'a>;
 
     fn new(request: &ServiceDumpRequest<'_>) -> Result<Self, MethodError> {
+        let mut selection = Selection::new(&request.options, RowKind::Health)?
+            .on_nodes(request.node_meta.as_ref(), &request.source);
+        selection.tags = request
+            .service_tags
+            .iter()
+            .map(ToString::to_string)
+            .collect();
+        selection.health = HealthFilter::numbered(request.health_filter);
+        let names = request
+            .service_names
+            .iter()
+            .filter_map(|it| it.parse().ok());
         Ok(Self {
+            names: (!request.service_names.is_empty()).then(|| names.collect()),
             in_mesh: request.use_kind && !request.kind.is_empty(),
-            selection: Selection::new(&request.options, RowKind::Health)?,
+            selection,
         })
     }
 
@@ -175,13 +193,14 @@ impl Read for ServiceDump {
     }
 
     fn size(&self, state: &State) -> usize {
-        self.selection.weigh(
-            state
-                .catalog
-                .instance_count()
-                .try_into()
-                .unwrap_or(usize::MAX),
-        )
+        let catalog = &state.catalog;
+        self.selection.weigh(match &self.names {
+            Some(names) => {
+                let services = names.iter().filter_map(|name| catalog.service(name));
+                services.map(|entry| entry.len()).sum()
+            }
+            None => catalog.instance_count().try_into().unwrap_or(usize::MAX),
+        })
     }
 
     fn rows<'a>(
@@ -189,7 +208,11 @@ impl Read for ServiceDump {
         state: &'a State,
         datacenter: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>> {
-        let rows = all_instances(state).filter(|&(node, instance)| {
+        let instances = match &self.names {
+            Some(names) => Either::Left(names.iter().flat_map(|name| instances_of(state, name))),
+            None => Either::Right(all_instances(state)),
+        };
+        let rows = instances.filter(|&(node, instance)| {
             let row = HealthRow {
                 node,
                 instance,
@@ -198,6 +221,30 @@ impl Read for ServiceDump {
             !self.in_mesh && self.selection.takes_row(&row)
         });
         rows.map(|(node, instance)| CheckServiceNode::new(node, instance, datacenter))
+            .filter(|row| self.keeps(row))
+    }
+
+    /// Selects by all but the filter. Servers of Consul and of older releases apply only that.
+    fn keeps(&self, row: &CheckServiceNode<'_>) -> bool {
+        let (Some(node), Some(service)) = (&row.node, &row.service) else {
+            return false;
+        };
+        let is_named = |names: &BTreeSet<_>| {
+            let name = service.service.parse::<ServiceName>();
+            name.is_ok_and(|name| names.contains(&name))
+        };
+        let has_tag = |tag: &String| {
+            let mut tags = service.tags.iter().flatten();
+            tags.any(|have| have.eq_ignore_ascii_case(tag))
+        };
+        let has_pair = |(key, value): &(String, String)| {
+            let mut pairs = node.meta.iter().flat_map(|meta| &meta.0);
+            pairs.any(|have| have.0 == *key && have.1 == *value)
+        };
+        self.names.as_ref().is_none_or(is_named)
+            && self.selection.tags.iter().all(has_tag)
+            && self.selection.node_meta.iter().all(has_pair)
+            && self.selection.health.takes(row.status())
     }
 }
 
