@@ -60,6 +60,7 @@ mod http {
             ("health/node/n1", true),
             ("health/checks/web", true),
             ("health/state/any", true),
+            ("prometheus/sd", true),
             ("coordinate/datacenters", false),
             ("coordinate/nodes", true),
             ("coordinate/node/n1", true),

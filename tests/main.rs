@@ -35,6 +35,7 @@ mod keys;
 mod local_disk;
 mod members;
 mod names;
+mod prometheus;
 mod python;
 mod queries;
 mod real_dns_clients;

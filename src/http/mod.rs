@@ -62,6 +62,7 @@ mod machine_names;
 mod operator;
 mod path;
 mod prepared;
+mod prometheus;
 mod query;
 mod read;
 mod refusals;
@@ -88,6 +89,7 @@ const GROUPS: &[Group] = &[
     (kv::routes, None),
     (session::routes, None),
     (prepared::routes, None),
+    (prometheus::routes, None),
     (status::routes, None),
     (txn::routes, None),
     (agent::routes, Some(Resource::AGENT)),

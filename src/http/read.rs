@@ -164,7 +164,8 @@ impl Get {
         response
     }
 
-    fn selectors(&self) -> Result<ServiceRequest<'_>, ApiError> {
+    /// Makes a request about instances, without the name of a service.
+    pub(crate) fn selectors(&self) -> Result<ServiceRequest<'_>, ApiError> {
         let datacenter = self
             .context
             .datacenter

@@ -14,6 +14,7 @@ use crate::document::{self, Dialect};
 use crate::http::agent_body::{CheckBody, ServiceBody, UpdateBody};
 use crate::http::extract::ApiBody;
 use crate::http::keyring::KeyBody;
+use crate::http::prometheus::TargetGroup;
 use crate::http::session::SessionBody;
 use crate::http::txn::TxnBody;
 
@@ -48,6 +49,7 @@ pub(super) fn named() -> Named {
     wire::ServiceNode::schema(&mut named);
     DatacenterRecord::schema(&mut named);
     SessionRecord::schema(&mut named);
+    TargetGroup::schema(&mut named);
     TxnReply::schema(&mut named);
     named
 }
