@@ -18,18 +18,18 @@ pub(super) fn choose_trusted<'v>(
     let counts = |view: &InstanceView| {
         !(only_passing && view.warning) && tags.is_none_or(|tags| tags.are_on(view))
     };
-    // A host name is answered only if no instance has an address.
-    let answers = |group: &Eligible| match context.qtype {
-        rtype::A | rtype::AAAA => {
-            let fits = |view: &InstanceView| match context.qtype {
-                rtype::A => view.v4.is_some(),
-                _ => view.v6.is_some(),
-            };
-            let has_address = |view: &InstanceView| view.family() != Family::Host;
-            group.has(|view| counts(view) && fits(view))
-                || group.has(counts) && !group.has(|view| counts(view) && has_address(view))
-        }
-        _ => group.has(counts),
+    let with_any = subset.eligible_to(|group| group.has(counts));
+    let has_address = |view: &InstanceView| counts(view) && view.family() != Family::Host;
+    let fits = |view: &InstanceView| match context.qtype {
+        rtype::A => view.v4.is_some(),
+        _ => view.v6.is_some(),
     };
-    subset.eligible_to(answers)
+    // A CNAME stands for all types, so no family can be taken from the other group (RFC 2181 §10.1).
+    if matches!(context.qtype, rtype::A | rtype::AAAA) && with_any.has(has_address) {
+        let with_family = subset.eligible_to(|group| group.has(|view| counts(view) && fits(view)));
+        if with_family.has(|view| counts(view) && fits(view)) {
+            return with_family;
+        }
+    }
+    with_any
 }

@@ -75,3 +75,16 @@ fn are_answered_where_others_warn_and_only_passing_ones_count() {
     world.reload(|options| options.only_passing = true);
     assert_eq!(answers(&mut world, "web", "SRV"), 1);
 }
+
+#[test]
+fn give_no_cname_for_a_family_that_the_others_lack() {
+    let mut world = three();
+    world
+        .remove("n3", "web-n3")
+        .instance("n2", "web-n2", |service| {
+            service.address = Address::from_text("h.example");
+        });
+    doubt(&mut world, "n2", true);
+    assert_eq!(answers(&mut world, "web", "A"), 1);
+    assert!(world.ask(&ask("web.service.consul", "AAAA")).is_nodata());
+}
