@@ -23,6 +23,7 @@ mod table;
 pub mod txn;
 mod watch;
 mod writer;
+pub mod zone;
 
 use std::sync::Arc;
 
@@ -50,7 +51,7 @@ pub use self::writer::{Corrupt, Recovery, Writer};
 /// Newest kind of operation that this release can apply. Servers tell it to each other by gossip.
 ///
 /// Kinds count up, and no number is used twice. New tables and new operations take numbers from 16 on.
-pub const KIND_NEWEST: u16 = failover::KIND;
+pub const KIND_NEWEST: u16 = zone::KIND;
 
 /// All tables at one index. A clone shares the rows.
 #[derive(Clone, Debug, Default)]
@@ -70,6 +71,8 @@ pub struct State {
     pub history: history::History,
     /// The datacenters that the names of services fail over to.
     pub failovers: failover::Failovers,
+    /// The zone that other name servers transfer.
+    pub zone: zone::Zone,
 }
 
 /// One change of one table.
@@ -99,6 +102,8 @@ pub enum Operation {
     Lead(NodeName, u64),
     /// Sets the datacenters that a service's name fails over to.
     Failover(Box<failover::Operation>),
+    /// Begins the zone anew, with at least this serial.
+    Zone(zone::Version),
 }
 
 /// The result of an operation that has one. Servers send it to each other: only append variants.
@@ -158,6 +163,7 @@ impl Operation {
             Self::Time(_) => history::KIND_TIME,
             Self::Lead(..) => history::KIND_LEAD,
             Self::Failover(_) => failover::KIND,
+            Self::Zone(_) => zone::KIND,
         }
     }
 
@@ -178,6 +184,7 @@ impl Operation {
             Self::Query(operation) => operation.put_fields(fields),
             Self::Time(time) => fields.required(time),
             Self::Failover(operation) => fields.required(operation),
+            Self::Zone(version) => fields.required(version),
             Self::Lead(leader, term) => {
                 fields.required(leader);
                 fields.required(term);
@@ -198,6 +205,7 @@ impl Operation {
             history::KIND_TIME => fields.required().map(Self::Time),
             history::KIND_LEAD => Ok(Self::Lead(fields.required()?, fields.required()?)),
             failover::KIND => fields.required().map(Self::Failover),
+            zone::KIND => fields.required().map(Self::Zone),
             _ => catalog::Operation::take_fields(kind, fields).map(Self::Catalog),
         }
     }
@@ -259,8 +267,15 @@ impl State {
             queries,
             history,
             failovers,
+            zone,
         } = self;
-        let single = [coordinates as &dyn AnyTable, history, failovers].into_iter();
+        let single = [
+            coordinates as &dyn AnyTable,
+            history,
+            failovers,
+            &zone.version,
+        ]
+        .into_iter();
         single
             .chain(keys.tables())
             .chain(sessions.tables())
@@ -277,8 +292,15 @@ impl State {
             queries,
             history,
             failovers,
+            zone,
         } = self;
-        let single = [coordinates as &mut dyn AnyTable, history, failovers].into_iter();
+        let single = [
+            coordinates as &mut dyn AnyTable,
+            history,
+            failovers,
+            &mut zone.version,
+        ]
+        .into_iter();
         single
             .chain(keys.tables_mut())
             .chain(sessions.tables_mut())
@@ -334,6 +356,7 @@ impl State {
                 return Ok(Some(Reply::Transaction(results)));
             }
             Operation::Failover(operation) => self.failovers.apply(*operation, &self.catalog, at),
+            Operation::Zone(version) => self.zone.publish(version, at),
             Operation::Time(time) => changes.catalog.time = time,
             Operation::Lead(leader, term) => {
                 self.history.lead((leader, term), changes.catalog.time, at);
@@ -346,6 +369,30 @@ impl State {
             self.react(&event, at);
         }
         Ok(None)
+    }
+
+    /// Runs `command`, after which the zone follows all that it has changed in the catalog.
+    fn with_revision<T>(
+        &mut self,
+        changes: &mut Changes,
+        command: impl FnOnce(&mut Self, &mut Changes) -> T,
+    ) -> T {
+        // Keeping the catalog as it was makes each command copy what it changes.
+        if self.zone.version().is_none() {
+            return command(self, changes);
+        }
+        let before = Arc::clone(&self.catalog);
+        let earlier = std::mem::take(&mut changes.catalog.marks);
+        let outcome = command(self, changes);
+        let marks = std::mem::replace(&mut changes.catalog.marks, earlier);
+        let at = &mut At {
+            index: self.applied,
+            changed: &mut changes.names,
+        };
+        self.zone
+            .revise((&before, &self.catalog), &marks, changes.catalog.time, at);
+        changes.catalog.marks.extend(marks);
+        outcome
     }
 
     fn react(&mut self, event: &NodeEvent, at: &mut At<'_>) {

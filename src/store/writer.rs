@@ -130,25 +130,11 @@ impl Writer {
         }
         self.state.applied = index;
         changes.begin_command();
-        // One operation refuses before it changes anything; several need a way back.
-        let changing = command.operations.iter().skip_while(|it| it.is_inert());
-        let steps: usize = changing.map(Operation::steps).sum();
-        let before = (steps > 1).then(|| self.state.clone());
-        let (noted, mut replies) = (changes.names.len(), Vec::new());
-        for operation in command.operations {
-            match self.state.apply(operation, &self.published, changes) {
-                Ok(reply) => replies.extend(reply),
-                Err(Stop::Broken(broken)) => return Err(corrupt(index, broken)),
-                Err(Stop::Refused(refusal)) => {
-                    if let Some(before) = before {
-                        self.state = before;
-                        changes.names.truncate(noted);
-                    }
-                    return Ok(Outcome::Refused(refusal));
-                }
-            }
-        }
-        Ok(Outcome::Applied { index, replies })
+        let published = &self.published;
+        let applied = self.state.with_revision(changes, |state, changes| {
+            apply_all(state, command.operations, published, changes)
+        });
+        applied.map_err(|broken| corrupt(index, broken))
     }
 
     /// Publishes the projection and then the state; returns the state before.
@@ -221,6 +207,35 @@ impl Recovery {
         writer.publish_state();
         writer
     }
+}
+
+/// Applies the operations of one command: all of them, or none.
+fn apply_all(
+    state: &mut State,
+    operations: Vec<Operation>,
+    published: &State,
+    changes: &mut Changes,
+) -> Result<Outcome, Broken> {
+    // One operation refuses before it changes anything; several need a way back.
+    let changing = operations.iter().skip_while(|it| it.is_inert());
+    let steps: usize = changing.map(Operation::steps).sum();
+    let before = (steps > 1).then(|| state.clone());
+    let (noted, mut replies) = (changes.names.len(), Vec::new());
+    for operation in operations {
+        match state.apply(operation, published, changes) {
+            Ok(reply) => replies.extend(reply),
+            Err(Stop::Broken(broken)) => return Err(broken),
+            Err(Stop::Refused(refusal)) => {
+                if let Some(before) = before {
+                    *state = before;
+                    changes.names.truncate(noted);
+                }
+                return Ok(Outcome::Refused(refusal));
+            }
+        }
+    }
+    let index = state.applied;
+    Ok(Outcome::Applied { index, replies })
 }
 
 fn corrupt(index: Index, Broken(what): Broken) -> Corrupt {

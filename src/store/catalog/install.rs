@@ -26,7 +26,7 @@ pub(in crate::store) fn succeed(old: &Catalog, new: &mut Catalog) -> Changes {
         pace.step();
         for instance in differing(after, before).chain(differing(before, after)) {
             let name = &instance.service.name;
-            let owners = changes.instances.entry(name.clone()).or_default();
+            let owners = changes.marks.instances.entry(name.clone()).or_default();
             // A service that only one of the states has comes or goes whole.
             if old.services.contains_key(name) && new.services.contains_key(name) {
                 owners.insert((instance.node.clone(), instance.service.id.clone()));
@@ -44,7 +44,11 @@ fn keep_services(old: &Catalog, new: &mut Catalog, changes: &mut Changes) {
         let entry = Arc::make_mut(entry);
         entry.slot = Arc::clone(&known.slot);
         if !entry.name.same_spelling(&known.name) {
-            changes.instances.entry(entry.name.clone()).or_default();
+            changes
+                .marks
+                .instances
+                .entry(entry.name.clone())
+                .or_default();
         }
     }
 }
@@ -52,7 +56,7 @@ fn keep_services(old: &Catalog, new: &mut Catalog, changes: &mut Changes) {
 fn keep_nodes(old: &Catalog, new: &mut Catalog, changes: &mut Changes) {
     for known in old.nodes() {
         let Some(entry) = new.nodes.get_mut(&known.node.name) else {
-            changes.nodes.insert(known.node.name.clone());
+            changes.marks.nodes.insert(known.node.name.clone());
             continue;
         };
         let entry = Arc::make_mut(entry);
@@ -60,12 +64,12 @@ fn keep_nodes(old: &Catalog, new: &mut Catalog, changes: &mut Changes) {
         if entry.node.name.same_spelling(&known.node.name) && entry.node == known.node {
             entry.view = Arc::clone(&known.view);
         } else {
-            changes.nodes.insert(entry.node.name.clone());
+            changes.marks.nodes.insert(entry.node.name.clone());
         }
     }
     for entry in new.nodes() {
         if !old.nodes.contains_key(&entry.node.name) {
-            changes.nodes.insert(entry.node.name.clone());
+            changes.marks.nodes.insert(entry.node.name.clone());
         }
     }
 }

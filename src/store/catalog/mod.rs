@@ -31,7 +31,7 @@ mod view;
 #[cfg(test)]
 mod tests;
 
-pub(super) use self::edit::{Changes, NodeEvent};
+pub(super) use self::edit::{Changes, Marks, NodeEvent};
 pub use self::handles::{open_client, open_server};
 pub(super) use self::install::succeed;
 pub use self::instance::{CheckEntry, Instance};

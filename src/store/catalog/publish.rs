@@ -26,13 +26,13 @@ impl DnsIndex {
         new: &Arc<Catalog>,
         changes: &Changes,
     ) -> Result<(), Broken> {
-        let nodes = changes.nodes.iter();
+        let nodes = changes.marks.nodes.iter();
         let nodes = nodes
             .filter_map(|name| node_update(old, new, name))
             .collect();
-        let mut services = Vec::with_capacity(changes.instances.len());
+        let mut services = Vec::with_capacity(changes.marks.instances.len());
         let mut pace = Pace::default();
-        for (name, owners) in &changes.instances {
+        for (name, owners) in &changes.marks.instances {
             pace.step();
             services.extend(service_update(old, new, name, owners)?);
         }

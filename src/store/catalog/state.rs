@@ -121,6 +121,10 @@ impl NodeEntry {
         }
     }
 
+    /// Gives the node as DNS sees it.
+    pub fn view(&self) -> &Arc<NodeView> {
+        &self.view
+    }
     /// Instances on this node, by id.
     pub fn instances(&self) -> impl Iterator<Item = &Arc<Instance>> {
         self.instances.iter().map(|ById(instance)| instance)

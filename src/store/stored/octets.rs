@@ -343,15 +343,19 @@ impl Stored for u64 {
     }
 }
 
-impl Stored for u16 {
-    fn put(&self, out: &mut Encoder) {
-        u64::from(*self).put(out);
-    }
-    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
-        let number = u64::take(from)?.try_into();
-        number.map_err(|_| from.malformed("a number is greater than 65,535"))
-    }
+macro_rules! narrow {
+    ($($type:ty: $beyond:literal),*) => { $(
+        impl Stored for $type {
+            fn put(&self, out: &mut Encoder) {
+                u64::from(*self).put(out);
+            }
+            fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+                u64::take(from)?.try_into().map_err(|_| from.malformed($beyond))
+            }
+        }
+    )* };
 }
+narrow!(u16: "a number is greater than 65,535", u32: "a number has more than 32 bits");
 
 /// Octets as they are, without a length.
 impl<const N: usize> Stored for [u8; N] {

@@ -30,10 +30,25 @@ pub(in crate::store) struct Changes {
     pub(in crate::store) transitions: Vec<Transition>,
     /// Reads that may see something new, some of them several times.
     pub(in crate::store) keys: Vec<WatchKey>,
+    pub(in crate::store) marks: Marks,
+}
+
+/// The nodes and instances that DNS may see differently.
+#[derive(Debug, Default)]
+pub(in crate::store) struct Marks {
     /// Nodes added, changed or removed.
-    pub(super) nodes: BTreeSet<NodeName>,
-    /// Instances that DNS may see differently, by service, as node and id.
-    pub(super) instances: BTreeMap<ServiceName, BTreeSet<(NodeName, ServiceId)>>,
+    pub(in crate::store) nodes: BTreeSet<NodeName>,
+    /// Instances by service, as node and id.
+    pub(in crate::store) instances: BTreeMap<ServiceName, BTreeSet<(NodeName, ServiceId)>>,
+}
+
+impl Marks {
+    pub(in crate::store) fn extend(&mut self, other: Self) {
+        self.nodes.extend(other.nodes);
+        for (service, owners) in other.instances {
+            self.instances.entry(service).or_default().extend(owners);
+        }
+    }
 }
 
 /// A change of a node that other tables follow.
@@ -79,7 +94,7 @@ impl Edit<'_> {
 
     fn touch_node(&mut self, name: &NodeName) {
         self.state.tables.nodes = self.index;
-        self.changes.nodes.insert(name.clone());
+        self.changes.marks.nodes.insert(name.clone());
         self.changes.keys.push(WatchKey::Nodes);
         self.changes.keys.push(WatchKey::NodeServices(name.clone()));
     }
@@ -143,7 +158,11 @@ impl Edit<'_> {
 
     /// Notes that DNS may see an instance differently.
     fn mark(&mut self, instance: &Instance) {
-        let owners = self.changes.instances.entry(instance.service.name.clone());
+        let owners = self
+            .changes
+            .marks
+            .instances
+            .entry(instance.service.name.clone());
         let owner = (instance.node.clone(), instance.service.id.clone());
         owners.or_default().insert(owner);
     }
