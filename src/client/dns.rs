@@ -138,6 +138,14 @@ impl Answer {
         records.find_map(|record| record.data.ip_addr().filter(|_| record.name == *target))
     }
 
+    /// Gives the serial of the SOA record in the answer section, if the server is an authority for it.
+    pub fn serial(&self) -> Option<u32> {
+        self.message.answers.iter().find_map(|it| match &it.data {
+            RData::SOA(soa) if self.message.authoritative => Some(soa.serial),
+            _ => None,
+        })
+    }
+
     /// Whether the authority section holds the zone's SOA, as negative answers must (RFC 2308 §3).
     pub fn has_soa(&self) -> bool {
         let soa = |record: &Record| record.record_type() == RecordType::SOA;

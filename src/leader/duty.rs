@@ -1,10 +1,27 @@
 //! Runs work for as long as this server leads.
 
+use std::time::Duration;
+
 use crate::raft::Raft;
+use crate::store::{Command, Operation};
 use crate::task::Tasks;
+use crate::types::RequestContext;
 
 /// Operations in one command of a duty: bounds its size in the log.
 pub(super) const OPERATIONS_MAX: usize = 128;
+
+/// Pause before a duty tries again what it could not [`propose`].
+pub(super) const RETRY: Duration = Duration::from_secs(1);
+
+/// Commits an operation that no later leader may take on; `None` if that fails.
+pub(super) async fn propose(raft: &Raft, operation: Operation) -> Option<()> {
+    let context = RequestContext {
+        leader_only: true,
+        ..RequestContext::default()
+    };
+    let command = Command::new(rand::random(), [operation]);
+    raft.propose(&context, command).await.ok().map(drop)
+}
 
 /// Work that only the leader does.
 pub(super) trait Duty: Sized + Send + 'static {

@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use super::config::OwnServer;
 use crate::gossip::pool::Pool;
 use crate::gossip::tags;
-use crate::raft::{Peer, ServerId};
+use crate::raft::{Peer, ServerId, Status};
 use crate::store;
 use crate::types::{Datacenter, Member, MemberStatus};
 
@@ -63,6 +63,17 @@ pub fn newest_kind(datacenter: &Datacenter, members: &[Member]) -> u16 {
         .filter(|server| server.datacenter == *datacenter && server.status != MemberStatus::Left);
     let kinds = servers.filter_map(|server| server.commands);
     kinds.min().unwrap_or(store::KIND_NEWEST)
+}
+
+/// Whether each server of the cluster is known to apply operations of this kind. One that gossip does
+/// not know counts as unable: just after a start, gossip knows nobody.
+pub(super) fn all_can_apply(kind: u16, status: &Status, members: &[Member]) -> bool {
+    let servers = members.iter().filter_map(tags::Server::of);
+    let servers = servers.filter(|it| it.is_herald() && it.status != MemberStatus::Left);
+    let (able, older): (Vec<_>, Vec<_>) = servers.partition(|it| it.commands >= Some(kind));
+    let is_able = |id| able.iter().any(|it| it.id.map(ServerId::from) == Some(id));
+    // An older server that is not in the cluster yet, or no longer, would be taken in.
+    older.is_empty() && status.is_initialized() && status.servers.iter().all(|it| is_able(it.id))
 }
 
 /// Waits for a change; for ever once there can be none.

@@ -6,6 +6,7 @@
 //! | `voters` | the servers of the pool in the Raft cluster |
 //! | `doubts` | unreachable agents out of the answers |
 //! | `history` | the time in commands, and each leadership in the history |
+//! | `zone` | the serial of the transferred zone above those of the secondaries |
 //!
 //! A new duty implements `duty::Duty`, and gets a line in [`start`].
 
@@ -21,12 +22,14 @@ mod members;
 mod nodes;
 mod plan;
 mod voters;
+mod zone;
 
 pub use self::config::{Autopilot, Config, OwnServer};
 pub use self::doubts::start_doubts;
 use self::duty::Duty as _;
 pub use self::history::start_history;
 pub use self::members::{Members, newest_kind};
+pub use self::zone::{ZoneConfig, start_zone};
 use crate::raft::Raft;
 use crate::store::Reader;
 use crate::task::Tasks;
