@@ -15,7 +15,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use crate::support::agent::{LIMIT, TestAgent};
 use crate::support::directory::Directory;
 use crate::support::eventually;
-use crate::support::http::get;
+use crate::support::http::{get, request};
 
 const APEX: &str = "$TTL 300\n@ SOA ns.example. host.example. 1 1 1 1 60\n@ NS ns.example.\n";
 
@@ -57,6 +57,17 @@ async fn count(agent: &TestAgent, metric: &str) -> u64 {
     lines
         .map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap())
         .sum()
+}
+
+/// Makes a prepared query that has the name of its service.
+async fn prepare_query(agent: &TestAgent, service: &str) {
+    let body = json!({"Name": service, "Service": {"Service": service}}).to_string();
+    assert_eq!(
+        request(agent.http_address(), "POST", "/v1/query", &[], &body)
+            .await
+            .status,
+        200
+    );
 }
 
 fn plain(question: &str) -> Question {
@@ -162,6 +173,8 @@ async fn a_long_answer_is_cut_for_udp_and_whole_over_tcp() {
             .len(),
         200
     );
+    let cached = count(&agent, "recursor_lookups_total{outcome=\"cached\"}").await;
+    assert_eq!(cached, 0, "long answers would fill the memory");
     agent.stop().await;
     upstream.stop().await;
 }
@@ -229,12 +242,7 @@ async fn an_alias_to_an_outside_name_comes_with_its_address() {
         ] {
             agent.register(json!({"Name": name, "Address": host})).await;
         }
-        agent
-            .put(
-                "/v1/query",
-                json!({"Name": "db", "Service": {"Service": "db"}}),
-            )
-            .await;
+        prepare_query(&agent, "db").await;
         for question in ["db.service.consul A", "db.query.consul A"] {
             let answer = agent.ask(question).await;
             assert_eq!(
@@ -261,12 +269,7 @@ async fn an_alias_to_an_outside_name_comes_with_its_address() {
 async fn a_dead_recursor_holds_a_bounded_number_of_queries_and_no_own_name() {
     let (_socket, dead) = silent();
     let agent = using(&[dead], json!({"recursor_timeout": "60s"})).await;
-    agent
-        .put(
-            "/v1/query",
-            json!({"Name": "web", "Service": {"Service": "web"}}),
-        )
-        .await;
+    prepare_query(&agent, "web").await;
     // More than the slow path has room for, and behind them names that take the fast and the slow path.
     let names = (0..1_500).map(|it| format!("n{it}.example."));
     let own = ["web.service.consul.", "web.query.consul."].map(str::to_owned);
@@ -299,9 +302,9 @@ async fn a_dead_recursor_holds_a_bounded_number_of_queries_and_no_own_name() {
 }
 
 #[tokio::test]
-async fn an_alias_does_not_wait_for_recursors_that_are_known_to_be_silent() {
+async fn an_alias_waits_only_once_for_a_target_that_is_not_answered() {
     let (_socket, dead) = silent();
-    let agent = using(&[dead], json!({"recursor_timeout": "1500ms"})).await;
+    let agent = using(&[dead], json!({"recursor_timeout": "60s"})).await;
     agent
         .register(json!({"Name": "db", "Address": "www.example"}))
         .await;
@@ -309,7 +312,6 @@ async fn an_alias_does_not_wait_for_recursors_that_are_known_to_be_silent() {
         types(&agent.ask("db.service.consul A").await),
         [RecordType::CNAME]
     );
-    eventually(async || count(&agent, "recursor_timeouts_total").await > 0).await;
     // Each would wait for a second.
     let start = clock::now();
     for _ in 0..10 {

@@ -190,7 +190,7 @@ impl Message<'_> {
             message.name(NameParts::NameServer)?;
             message.name(NameParts::Hostmaster)?;
             message.put(&serial.to_be_bytes())?;
-            message.put(&settings.soa_timers)?;
+            message.put(settings.soa_timers.as_flattened())?;
             message.patch_length(start)?;
             Ok(place)
         });

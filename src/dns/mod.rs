@@ -52,6 +52,7 @@ mod subject;
 mod tags;
 mod tcp;
 mod tools;
+mod ttls;
 mod zone;
 
 pub use answer::{Responder, Sources};
@@ -64,8 +65,10 @@ pub use foreign::Datacenters;
 pub use freshness::Freshness;
 pub use handler::{Handler, QuerySummary, ReceivedQuery, Reply, Transport};
 pub use name::DomainError;
-pub use options::{Options, SettingsError, Soa};
-pub use recursors::{RecursorOptions, Recursors, Strategy};
+pub use options::{
+    Options, RecursorOptions, Secret, SettingsError, Soa, Strategy, TransferOptions,
+};
+pub use recursors::Recursors;
 pub use reminders::Reminders;
 pub use settings::Settings;
 pub use slow::Help;

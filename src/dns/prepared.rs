@@ -98,7 +98,7 @@ pub(super) fn query_name(name: &Name, labels: usize) -> Option<String> {
 pub(super) fn ttl(settings: &Settings, selected: &QueryInstances) -> u32 {
     match (selected.ttl, &selected.service) {
         (Some(ttl), _) => ttl.as_secs().min(TTL_SECONDS_MAX).try_into().unwrap_or(0),
-        (None, Some(service)) => settings.service_ttl(&service.folded()),
+        (None, Some(service)) => settings.service_ttls.of(&service.folded()),
         (None, None) => 0,
     }
 }

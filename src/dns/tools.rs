@@ -229,7 +229,7 @@ impl Tools {
         }
         let dns = self.catalog.dns();
         let found = self.services.view(folded, || {
-            Some((dns.service(folded)?, settings.service_ttl(folded)))
+            Some((dns.service(folded)?, settings.service_ttls.of(folded)))
         });
         if found.is_none() && self.memory != Memory::Whole {
             self.miss(parse(folded).map(ViewKey::Service));

@@ -21,7 +21,7 @@ pub use problem::Problem;
 pub(crate) use problem::{cut, nearest, shown};
 pub(crate) use tree::{DEPTH_MAX, Entry, Node, Place, Value};
 pub(crate) use values::{
-    domain, from_field, headers, name_servers, parse_domain, parse_name_server,
+    domain, from_field, headers, name_servers, parse_domain, parse_name_server, parse_tsig_secret,
 };
 
 #[cfg(test)]

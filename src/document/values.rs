@@ -127,6 +127,20 @@ pub(crate) fn parse_name_server(text: &str, port: u16) -> Result<SocketAddr, &'s
     }
 }
 
+/// Decodes the secret of a TSIG key. The reason why the text is none does not show the text.
+pub(crate) fn parse_tsig_secret(text: &str) -> Result<Vec<u8>, String> {
+    /// Half the output of SHA-256.
+    const OCTETS_MIN: usize = 16;
+    let secret = data_encoding::BASE64.decode(text.as_bytes());
+    let secret = secret.map_err(|_| "the secret is not base64")?;
+    match secret.len() {
+        OCTETS_MIN.. => Ok(secret),
+        octets => Err(format!(
+            "the secret has {octets} octets, at least {OCTETS_MIN} are needed"
+        )),
+    }
+}
+
 /// Reads the headers of an HTTP check. A complaint shows no text of theirs: they hold secrets.
 pub(crate) fn headers<T: FromField>(field: &mut Field<'_>) -> Option<Vec<(String, Vec<T>)>> {
     field.map(|values| match values.node.value {

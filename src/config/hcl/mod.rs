@@ -169,6 +169,8 @@ impl Parser<'_> {
             Token::Word(word) if word == "true" => Value::Boolean(true),
             Token::Word(word) if word == "false" => Value::Boolean(false),
             Token::Word(word) => {
+                // A long word may be a secret.
+                let word = if word.len() < 16 { &word } else { "the value" };
                 let message = format!("{word} stands without quotes");
                 return Err(self.problem(line, message));
             }

@@ -220,6 +220,10 @@ fn mistakes_are_named_with_their_line() {
         ("a {\nb = 1\n", "c.hcl:3: a: expected a key, found the end"),
         ("a = 1\n}", "c.hcl:2: expected a key, found }"),
         ("a {\n b = yes }", "c.hcl:2: a.b: yes stands without quotes"),
+        (
+            "encrypt = pUqJrVyVRj5jsiYE",
+            "c.hcl:1: encrypt: the value stands without quotes",
+        ),
         ("a =\n\n}", "c.hcl:3: a: expected a value, found }"),
         (
             "a = [1\n2]",

@@ -192,10 +192,10 @@ fn answers_follow_dns_config() {
     assert_eq!(answers.node_ttl, Duration::from_secs(11));
     assert_eq!(answers.reverse_zones, ["10.in-addr.arpa"]);
     assert_eq!(answers.service_ttl["Web*"], Duration::from_secs(23));
-    assert_eq!(answers.soa.expire, Duration::from_secs(4));
+    assert_eq!(answers.soa.expire, Some(Duration::from_secs(4)));
     assert_eq!(answers.soa.min_ttl, Duration::from_secs(3));
-    assert_eq!(answers.soa.refresh, Duration::from_secs(2));
-    assert_eq!(answers.soa.retry, Duration::from_secs(1));
+    assert_eq!(answers.soa.refresh, Some(Duration::from_secs(2)));
+    assert_eq!(answers.soa.retry, Some(Duration::from_secs(1)));
     assert_eq!(answers.udp_response_max, Some(4096));
 }
 
@@ -401,7 +401,7 @@ fn a_list_of_one_stands_for_its_member() {
     assert_eq!(config.dns.unwrap().port, 8601);
     assert_eq!(config.identity.datacenter.as_str(), "dc2");
     assert_eq!(config.identity.meta.get("rack"), Some("7"));
-    assert_eq!(config.answers.soa.retry, Duration::from_secs(9));
+    assert_eq!(config.answers.soa.retry, Some(Duration::from_secs(9)));
     let service = &config.definitions.services[0].definition;
     assert_eq!(service.service.weights.passing, 3);
     assert_eq!(service.checks.len(), 1);
@@ -905,5 +905,37 @@ fn recursors_are_addresses_of_other_machines() {
     ] {
         let complaint = complaint(content);
         assert!(complaint.contains(expected), "{complaint}");
+    }
+}
+
+#[test]
+fn a_transfer_key_is_whole_and_its_secret_is_never_shown() {
+    let secret = "c2l4dGVlbiBvY3RldHMgb3IgbW9yZQ==";
+    let transfer = |keys: &str| format!(r#"{{"dns_config": {{"transfer": {{{keys}}}}}}}"#);
+    let config = read(&transfer(&format!(
+        r#""key_name": "Herald.", "key_secret": "{secret}""#
+    )))
+    .unwrap();
+    assert_eq!(config.answers.transfer.key_name.as_deref(), Some("herald"));
+    assert!(!format!("{} {:?}", config.shown(), config.answers).contains(secret));
+    for (keys, expected) in [
+        (r#""key_name": "k""#, "need each other"),
+        (
+            r#""key_name": "k", "key_secret": "hidden!""#,
+            "is not base64",
+        ),
+        (
+            r#""key_name": "k", "key_secret": "hiddenAA""#,
+            "has 6 octets, at least 16",
+        ),
+        (r#""allow": ["10.0.0.1"]"#, "is not a network"),
+        (r#""notify": ["ns.example"]"#, "needs an IP address"),
+        (r#""records_max": 0"#, "from 1 to 1000"),
+    ] {
+        let complaint = complaint(&transfer(keys));
+        assert!(
+            complaint.contains(expected) && !complaint.contains("hidden"),
+            "{complaint}"
+        );
     }
 }

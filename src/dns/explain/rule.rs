@@ -335,7 +335,7 @@ fn instances_of(service: &str, tags: &[String]) -> String {
 }
 
 fn service_ttl(settings: &Settings, folded: &[u8]) -> Ttl {
-    match settings.service_ttl_entry(folded) {
+    match settings.service_ttls.entry(folded) {
         Some(entry) => {
             let star = if entry.is_prefix { "*" } else { "" };
             let key = text_of(entry.key) + star;
@@ -345,7 +345,7 @@ fn service_ttl(settings: &Settings, folded: &[u8]) -> Ttl {
             }
         }
         None => Ttl {
-            seconds: settings.service_ttl(folded),
+            seconds: settings.service_ttls.of(folded),
             source: "default, dns_config.service_ttl has no key for it".to_owned(),
         },
     }

@@ -3,9 +3,8 @@
 //! Owns the messages to the client; `resolver` asks the recursors and keeps their answers. All of it
 //! runs on the slow path, in places of its own.
 //!
-//! **Invariant**: while the recursors are silent, an alias of the catalog is answered without them.
+//! **Invariant**: an alias of the catalog waits in vain for its target only once, until that is answered.
 
-pub(super) mod options;
 mod resolver;
 
 use std::sync::{Arc, Mutex};
@@ -17,17 +16,17 @@ use hickory_proto::rr::{self, RData, Record, RecordType};
 use hickory_proto::serialize::binary::BinEncodable as _;
 use tokio::sync::Semaphore;
 
-pub use self::options::{RecursorOptions, Strategy};
 use self::resolver::{Figures, Request, Resolver};
 use super::handler::{ReceivedQuery, Reply};
 use super::name::Name;
+use super::options::RecursorOptions;
 use super::settings::{Home, Settings};
 use crate::metrics::Metrics;
 
 /// Longest wait of an alias for the addresses of its target.
 const ALIAS_WAIT: Duration = Duration::from_secs(1);
-/// That wait while all recursors are silent: enough for one that is back and has the name cached.
-const ALIAS_WAIT_SILENT: Duration = Duration::from_millis(2);
+/// That wait where no answer is expected: enough for a recursor that is back and has the name cached.
+const ALIAS_WAIT_SHORT: Duration = Duration::from_millis(2);
 
 /// The way to the recursors. Clones share the cache and the bound.
 #[derive(Clone, Debug)]
@@ -75,10 +74,11 @@ impl Recursors {
     ) -> Completion {
         match step {
             Reply::Alias { octets_max, .. } => self.follow(message, octets_max, settings).await,
-            _ => Completion {
+            Reply::Forward => Completion {
                 answer: self.answer(message, received, settings).await,
                 unfinished: None,
             },
+            _ => Completion::default(),
         }
     }
 
@@ -96,6 +96,7 @@ impl Recursors {
             question: Query::query(question.name.clone(), question.query_type),
             dnssec_ok,
             checking_disabled: query.checking_disabled,
+            is_alias: false,
         };
         let found = self.resolver(&settings.recursors).resolve(request).await?;
 
@@ -131,13 +132,14 @@ impl Recursors {
             return followed;
         };
         let resolver = self.resolver(&settings.recursors);
-        let wait = if resolver.is_silent() {
-            ALIAS_WAIT_SILENT
+        let wait = if resolver.is_hopeless(&question) {
+            ALIAS_WAIT_SHORT
         } else {
             ALIAS_WAIT
         };
         let asked = question.query_type;
-        let lookup = async move { resolver.resolve(Request::plain(question)).await }.boxed();
+        let (asking, request) = (Arc::clone(&resolver), Request::of_alias(question.clone()));
+        let lookup = async move { asking.resolve(request).await }.boxed();
         match future::select(lookup, tokio::time::sleep(wait).boxed()).await {
             future::Either::Left((Some(found), _))
                 if found.response_code == ResponseCode::NoError =>
@@ -150,7 +152,10 @@ impl Recursors {
                 followed.answer = fit(message, octets_max, settings.enable_truncate);
             }
             future::Either::Left(_) => {}
-            future::Either::Right(((), lookup)) => followed.unfinished = Some(lookup),
+            future::Either::Right(((), lookup)) => {
+                resolver.note_late(question);
+                followed.unfinished = Some(lookup);
+            }
         }
         followed
     }

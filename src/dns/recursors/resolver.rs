@@ -3,11 +3,13 @@
 //! Each recursor is a pool of its own. One pool of all would stop at the first SERVFAIL, and a silent
 //! recursor would use up the time of the others.
 
+use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use hickory_proto::op::{DnsRequest, DnsRequestOptions, Message, OpCode, Query, ResponseCode};
+use hickory_proto::rr::Name;
 use hickory_resolver::config::{NameServerConfig, ResolverOpts};
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::xfer::{DnsHandle as _, FirstAnswer as _};
@@ -18,15 +20,17 @@ use rand::seq::SliceRandom as _;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use super::options::{RecursorOptions, Strategy};
 use crate::clock;
+use crate::dns::options::{RecursorOptions, Strategy};
 use crate::metrics::figures;
 
 /// Most answers in each of the two caches.
 const CACHED_MAX: u64 = 4_096;
-/// Most records of an answer that is cached; each takes some 300 octets of memory.
-const CACHED_RECORDS_MAX: usize = 64;
-/// Time for which a silent recursor is asked last, before one query tries it in its place again.
+/// Most octets of an answer that is cached. In memory it takes up to twenty times as many.
+const CACHED_OCTETS_MAX: usize = 1_232;
+/// Most targets of aliases that are remembered as late.
+const LATE_MAX: usize = 1_024;
+/// Time for which a recursor that has failed is asked last, before one query tries it in its place again.
 const SILENCE: Duration = Duration::from_secs(10);
 
 figures! {
@@ -45,14 +49,17 @@ pub(super) struct Request {
     pub(super) dnssec_ok: bool,
     /// CD: the answer need not be validated (RFC 4035 §3.2.2).
     pub(super) checking_disabled: bool,
+    /// Whether it is for the target of an alias, which has no time to try a recursor that has failed.
+    pub(super) is_alias: bool,
 }
 
 impl Request {
-    pub(super) fn plain(question: Query) -> Self {
+    pub(super) fn of_alias(question: Query) -> Self {
         Self {
             question,
             dnssec_ok: false,
             checking_disabled: false,
+            is_alias: true,
         }
     }
 
@@ -77,6 +84,8 @@ pub(super) struct Resolver {
     cache: ResponseCache,
     /// Answers with signatures: hickory's key is the question alone.
     signed_cache: ResponseCache,
+    /// The targets that an alias has waited for in vain, until they are answered.
+    late: Mutex<HashSet<Query>>,
     in_flight: Arc<Semaphore>,
     figures: Figures,
 }
@@ -99,18 +108,40 @@ impl Resolver {
             recursors: options.addresses.iter().map(recursor).collect(),
             cache: cache(),
             signed_cache: cache(),
+            late: Mutex::default(),
             in_flight,
             figures,
         }
     }
 
-    /// Whether every recursor has left its last question without an answer.
-    pub(super) fn is_silent(&self) -> bool {
-        self.recursors.iter().all(|it| it.health().silent.is_some())
+    /// Whether an answer to `question` is unlikely: it was late the last time, or all recursors are silent.
+    pub(super) fn is_hopeless(&self, question: &Query) -> bool {
+        self.late().contains(question) || self.recursors.iter().all(|it| it.health().is_silent)
+    }
+
+    /// Remembers that an alias has waited for `question` in vain.
+    pub(super) fn note_late(&self, question: Query) {
+        let mut late = self.late();
+        if late.len() >= LATE_MAX {
+            late.clear();
+        }
+        late.insert(question);
+    }
+
+    fn late(&self) -> MutexGuard<'_, HashSet<Query>> {
+        self.late.lock().expect("no holder of this lock panics")
     }
 
     /// Gives a NOERROR or NXDOMAIN; `None` if no recursor has one, or too many queries wait already.
     pub(super) async fn resolve(&self, request: Request) -> Option<Message> {
+        let answer = self.find(&request).await?;
+        if request.is_alias {
+            self.late().remove(&request.question);
+        }
+        Some(answer)
+    }
+
+    async fn find(&self, request: &Request) -> Option<Message> {
         let count = |outcome| self.figures.lookups.with([outcome]).inc();
         let cache = match request {
             // Data that fails validation must not reach other clients.
@@ -126,16 +157,16 @@ impl Resolver {
             count("busy");
             return None;
         };
-        for recursor in self.order() {
-            let result = recursor.ask(&request, self.options.timeout).await;
+        for recursor in self.order(!request.is_alias) {
+            let result = recursor.ask(request, self.options.timeout).await;
             if matches!(result, Err(NetError::Timeout)) {
                 self.figures.timeouts.inc();
             }
             let Some(answer) = final_answer(result.clone()) else {
                 continue;
             };
-            if let Some(cache) = cache.filter(|_| is_cacheable(&request, &result)) {
-                cache.insert(request.question, result, clock::monotonic());
+            if let Some(cache) = cache.filter(|_| is_cacheable(request, &answer, result.is_err())) {
+                cache.insert(request.question.clone(), result, clock::monotonic());
             }
             count("answered");
             return Some(answer);
@@ -144,12 +175,12 @@ impl Resolver {
         None
     }
 
-    fn order(&self) -> Vec<&Recursor> {
+    fn order(&self, may_retry: bool) -> Vec<&Recursor> {
         let mut order: Vec<_> = self.recursors.iter().collect();
         if self.options.strategy == Strategy::Random {
             order.shuffle(&mut rand::rng());
         }
-        order.sort_by_cached_key(|recursor| recursor.goes_last());
+        order.sort_by_cached_key(|recursor| recursor.goes_last(may_retry));
         order
     }
 }
@@ -171,13 +202,12 @@ fn final_answer(result: Result<Message, NetError>) -> Option<Message> {
 
 /// Whether the answer is small, and hickory knows its lifetime. A denial behind an alias would live as
 /// long as the alias.
-fn is_cacheable(request: &Request, result: &Result<Message, NetError>) -> bool {
-    let Ok(message) = result else {
-        return true;
-    };
+fn is_cacheable(request: &Request, answer: &Message, is_denial: bool) -> bool {
     let asked = request.question.query_type;
-    message.answers.iter().any(|it| it.record_type() == asked)
-        && message.all_sections().count() <= CACHED_RECORDS_MAX
+    (is_denial || answer.answers.iter().any(|it| it.record_type() == asked))
+        && answer
+            .to_vec()
+            .is_ok_and(|it| it.len() <= CACHED_OCTETS_MAX)
 }
 
 /// One name server.
@@ -191,8 +221,10 @@ struct Recursor {
 struct Health {
     /// Time of its last response.
     heard: Option<Instant>,
-    /// Time at which it was last found or tried while silent; `None` while it responds.
-    silent: Option<Instant>,
+    /// The name that it has not answered since, and the time at which it was last tried.
+    failed: Option<(Name, Instant)>,
+    /// Whether it has failed for two names in a row. One alone may be the fault of that name's servers.
+    is_silent: bool,
 }
 
 impl Recursor {
@@ -212,15 +244,15 @@ impl Recursor {
         self.health.lock().expect("no holder of this lock panics")
     }
 
-    /// Whether it is silent, unless this query is the one to try it again.
-    fn goes_last(&self) -> bool {
+    /// Whether it has failed, unless this query is the one to try it again.
+    fn goes_last(&self, may_retry: bool) -> bool {
         let now = clock::now();
-        match &mut self.health().silent {
-            Some(since) if now - *since >= SILENCE => {
-                *since = now;
+        match &mut self.health().failed {
+            Some((_, tried)) if may_retry && now - *tried >= SILENCE => {
+                *tried = now;
                 false
             }
-            silent => silent.is_some(),
+            failed => failed.is_some(),
         }
     }
 
@@ -232,15 +264,18 @@ impl Recursor {
         let (address, mut health) = (self.address, self.health());
         match &response {
             Ok(_) | Err(NetError::Dns(_)) => {
-                health.heard = Some(clock::now());
-                if health.silent.take().is_some() {
+                (health.heard, health.failed) = (Some(clock::now()), None);
+                if std::mem::take(&mut health.is_silent) {
                     tracing::info!("recursor {address} answers again");
                 }
             }
             // It has answered other questions meanwhile: only this name is slow.
             Err(_) if health.heard > Some(sent) => {}
             Err(error) => {
-                if health.silent.replace(clock::now()).is_none() {
+                let name = &request.question.name;
+                let before = health.failed.replace((name.clone(), clock::now()));
+                if before.is_some_and(|(other, _)| other != *name) && !health.is_silent {
+                    health.is_silent = true;
                     tracing::warn!("recursor {address} does not answer: {error}");
                 }
             }

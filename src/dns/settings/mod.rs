@@ -2,15 +2,17 @@
 //!
 //! A reload makes a new [`Settings`] and stores it in the `ArcSwap` that all workers share.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
+use crate::store::zone;
 use crate::types::{Datacenter, Network};
 
 use super::name::{NAME_OCTETS_MAX, Name, count_labels, wire_from_text};
-use super::options::{Options, SettingsError, Soa};
-use super::recursors::options::RecursorOptions;
+use super::options::{Options, RecursorOptions, SettingsError, TransferOptions};
+use super::ttls::ServiceTtls;
 
 /// Longest TTL, in seconds (RFC 2181 §8).
 pub(super) const TTL_SECONDS_MAX: u64 = 0x7fff_ffff;
@@ -75,17 +77,6 @@ pub(super) enum Home<'a> {
     Outside,
 }
 
-/// An entry of `dns_config.service_ttl`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct TtlEntry<'a> {
-    /// In lower case, without the star.
-    pub(super) key: &'a [u8],
-    /// Whether it ends in a star.
-    pub(super) is_prefix: bool,
-    /// In seconds.
-    pub(super) ttl: u32,
-}
-
 /// Checked choices, ready for use. See [`Options`] for what each means.
 #[derive(Clone, Debug)]
 #[expect(
@@ -107,9 +98,7 @@ pub struct Settings {
     /// This agent's node, in the form that the catalog looks up.
     pub(super) node_folded: Box<[u8]>,
     pub(super) node_ttl: u32,
-    service_ttl_exact: BTreeMap<Box<[u8]>, u32>,
-    /// Longest prefix first.
-    service_ttl_prefix: Vec<(Box<[u8]>, u32)>,
+    pub(super) service_ttls: ServiceTtls,
     pub(super) only_passing: bool,
     pub(super) enable_truncate: bool,
     pub(super) udp_answer_limit: usize,
@@ -118,7 +107,7 @@ pub struct Settings {
     pub(super) compress: bool,
     pub(super) additional_txt: bool,
     /// Refresh, retry, expire and minimum as they end the RDATA of SOA.
-    pub(super) soa_timers: [u8; 16],
+    pub(super) soa_timers: [[u8; 4]; 4],
     pub(super) soa_ttl: u32,
     pub(super) allow_stale: bool,
     pub(super) max_stale: Duration,
@@ -127,6 +116,8 @@ pub struct Settings {
     own_networks: Vec<Network>,
     pub(super) edns_size: u16,
     pub(super) recursors: RecursorOptions,
+    pub(super) transfer: TransferOptions,
+    transferred: Option<Arc<zone::Settings>>,
 }
 
 impl Settings {
@@ -138,7 +129,10 @@ impl Settings {
         let datacenter_label = label(options.datacenter.as_str());
         let catalog_zones = catalog_zones(&options, &datacenter_label)?;
         let slow_zones = slow_zones(&options.slow_zones)?;
-        let (service_ttl_exact, service_ttl_prefix) = service_ttls(&options.service_ttl)?;
+        let zone = zone_settings(&options)?;
+        if options.transfer.key_name.is_some() != options.transfer.key_secret.is_some() {
+            return Err(SettingsError::HalfKey);
+        }
         validate_range(
             "dns_config.udp_answer_limit",
             options.udp_answer_limit,
@@ -157,7 +151,6 @@ impl Settings {
             UDP_OCTETS_MIN.into(),
             u16::MAX.into(),
         )?;
-        let (soa_timers, soa_ttl) = soa_timers(&options.soa)?;
         Ok(Self {
             catalog_zones,
             reverse_zones: reverse_zones(&options.reverse_zones)?,
@@ -167,9 +160,8 @@ impl Settings {
             is_foreign: false,
             datacenter_label,
             node_folded: options.node_name.folded(),
-            node_ttl: seconds("dns_config.node_ttl", options.node_ttl)?,
-            service_ttl_exact,
-            service_ttl_prefix,
+            node_ttl: zone.node_ttl,
+            service_ttls: ServiceTtls::new(&zone.service_ttl),
             only_passing: options.only_passing,
             enable_truncate: options.enable_truncate,
             udp_answer_limit: options.udp_answer_limit.min(UDP_ANSWERS_MAX),
@@ -179,8 +171,8 @@ impl Settings {
             },
             compress: !options.disable_compression,
             additional_txt: options.enable_additional_node_meta_txt,
-            soa_timers,
-            soa_ttl,
+            soa_timers: zone.timers(),
+            soa_ttl: zone.negative_ttl,
             allow_stale: options.allow_stale,
             max_stale: options.max_stale,
             udp_response_max: match options.udp_response_max {
@@ -190,6 +182,8 @@ impl Settings {
             own_networks: options.own_networks,
             edns_size: options.edns_size,
             recursors: options.recursors,
+            transferred: options.transfer.is_on().then(|| Arc::new(zone)),
+            transfer: options.transfer,
         })
     }
 
@@ -301,24 +295,9 @@ impl Settings {
         })
     }
 
-    /// TTL of the service whose name in lower case this is, in seconds.
-    pub(super) fn service_ttl(&self, folded: &[u8]) -> u32 {
-        self.service_ttl_entry(folded).map_or(0, |entry| entry.ttl)
-    }
-
-    /// The entry of `dns_config.service_ttl` that the service's TTL comes from, if any does.
-    pub(super) fn service_ttl_entry(&self, folded: &[u8]) -> Option<TtlEntry<'_>> {
-        let entry = |key, is_prefix, ttl| TtlEntry {
-            key,
-            is_prefix,
-            ttl,
-        };
-        if let Some((key, ttl)) = self.service_ttl_exact.get_key_value(folded) {
-            return Some(entry(key, false, *ttl));
-        }
-        let mut prefixes = self.service_ttl_prefix.iter();
-        let (key, ttl) = prefixes.find(|(prefix, _)| folded.starts_with(prefix))?;
-        Some(entry(key, true, *ttl))
+    /// Gives the choices that shape a transferred zone; `None` while transfer is off.
+    pub fn transferred(&self) -> Option<&Arc<zone::Settings>> {
+        self.transferred.as_ref()
     }
 
     /// The longest zone of the slow path that `name` is in, as its first label.
@@ -391,22 +370,30 @@ fn slow_zones(texts: &[String]) -> Result<HashSet<Box<[u8]>>, SettingsError> {
     texts.iter().map(wire).collect()
 }
 
-type Ttls = (BTreeMap<Box<[u8]>, u32>, Vec<(Box<[u8]>, u32)>);
-
-fn service_ttls(configured: &BTreeMap<String, Duration>) -> Result<Ttls, SettingsError> {
-    let (mut exact, mut prefixes) = (BTreeMap::new(), Vec::new());
-    for (key, ttl) in configured {
+/// Validates the times and limits that this agent's answers share with a transferred zone.
+fn zone_settings(options: &Options) -> Result<zone::Settings, SettingsError> {
+    // Secondaries are to catch up soon after a lost NOTIFY, and to outlast a long outage.
+    let [refresh, retry, expire] = if options.transfer.is_on() {
+        [10, 5, 28 * 86_400]
+    } else {
+        [3_600, 600, 86_400]
+    };
+    let timer = |key, time: Option<_>, usual| time.map_or(Ok(usual), |time| seconds(key, time));
+    let service_ttl = options.service_ttl.iter().map(|(key, ttl)| {
         let ttl = seconds(&format!("dns_config.service_ttl[{key:?}]"), *ttl)?;
-        let folded = key.to_ascii_lowercase();
-        match folded.strip_suffix('*') {
-            Some(prefix) => prefixes.push((Box::from(prefix.as_bytes()), ttl)),
-            None => {
-                exact.insert(Box::from(folded.as_bytes()), ttl);
-            }
-        }
-    }
-    prefixes.sort_by_key(|(prefix, _): &(Box<[u8]>, u32)| std::cmp::Reverse(prefix.len()));
-    Ok((exact, prefixes))
+        Ok((key.clone(), ttl))
+    });
+    let soa = &options.soa;
+    Ok(zone::Settings {
+        refresh: timer("dns_config.soa.refresh", soa.refresh, refresh)?,
+        retry: timer("dns_config.soa.retry", soa.retry, retry)?,
+        expire: timer("dns_config.soa.expire", soa.expire, expire)?,
+        negative_ttl: seconds("dns_config.soa.min_ttl", soa.min_ttl)?,
+        node_ttl: seconds("dns_config.node_ttl", options.node_ttl)?,
+        service_ttl: service_ttl.collect::<Result<_, _>>()?,
+        only_passing: options.only_passing,
+        records_max: options.transfer.records_max,
+    })
 }
 
 fn seconds(key: &str, time: Duration) -> Result<u32, SettingsError> {
@@ -417,20 +404,6 @@ fn seconds(key: &str, time: Duration) -> Result<u32, SettingsError> {
             seconds: time.as_secs(),
         }),
     }
-}
-
-fn soa_timers(soa: &Soa) -> Result<([u8; 16], u32), SettingsError> {
-    let mut timers = [0; 16];
-    let configured = [
-        ("dns_config.soa.refresh", soa.refresh),
-        ("dns_config.soa.retry", soa.retry),
-        ("dns_config.soa.expire", soa.expire),
-        ("dns_config.soa.min_ttl", soa.min_ttl),
-    ];
-    for (timer, (key, time)) in timers.chunks_exact_mut(4).zip(configured) {
-        timer.copy_from_slice(&seconds(key, time)?.to_be_bytes());
-    }
-    Ok((timers, seconds("dns_config.soa.min_ttl", soa.min_ttl)?))
 }
 
 fn validate_range(

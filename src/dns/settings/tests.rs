@@ -17,9 +17,9 @@ fn the_longest_service_ttl_prefix_wins_and_a_whole_name_wins_over_it() {
     let ttl = |key: &str, seconds| (key.to_owned(), Duration::from_secs(seconds));
     options.service_ttl = [ttl("*", 5), ttl("web*", 23), ttl("Web", 31)].into();
     let settings = Settings::new(options).unwrap();
-    assert_eq!(settings.service_ttl(b"web"), 31);
-    assert_eq!(settings.service_ttl(b"web2"), 23);
-    assert_eq!(settings.service_ttl(b"we"), 5);
+    assert_eq!(settings.service_ttls.of(b"web"), 31);
+    assert_eq!(settings.service_ttls.of(b"web2"), 23);
+    assert_eq!(settings.service_ttls.of(b"we"), 5);
 }
 
 #[test]
@@ -27,7 +27,7 @@ fn a_service_ttl_key_without_a_star_is_no_prefix() {
     let mut options = options();
     options.service_ttl = [("web".to_owned(), Duration::from_secs(31))].into();
     let settings = Settings::new(options).unwrap();
-    assert_eq!(settings.service_ttl(b"web2"), 0);
+    assert_eq!(settings.service_ttls.of(b"web2"), 0);
 }
 
 #[test]

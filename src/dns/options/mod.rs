@@ -1,5 +1,8 @@
 //! What an operator may choose about answers, as configured. `settings` checks it.
 
+mod recursors;
+mod transfer;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -8,22 +11,23 @@ use crate::document::domain;
 use crate::document::keys;
 use crate::types::{Datacenter, Network, NodeName};
 
+pub use self::recursors::{RecursorOptions, Strategy};
+pub use self::transfer::{Secret, TransferOptions};
 use super::name::DomainError;
-use super::recursors::options::RecursorOptions;
 
 keys! {
     /// Timers of the SOA record, in whole seconds (`dns_config.soa`, RFC 1035 §3.3.13).
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Soa {
         /// Seconds between two refreshes of a secondary name server, as the SOA record tells them.
-        refresh: Duration = Duration::from_secs(3_600)
-            => key_with("dns_config.soa.refresh", seconds).reloads(),
-        /// Seconds after which a secondary name server retries a failed refresh.
-        retry: Duration = Duration::from_secs(600)
-            => key_with("dns_config.soa.retry", seconds).reloads(),
-        /// Seconds after which a secondary name server stops answering.
-        expire: Duration = Duration::from_secs(86_400)
-            => key_with("dns_config.soa.expire", seconds).reloads(),
+        /// Default: 3600, or 10 with zone transfer.
+        refresh: Option<Duration> => key_with("dns_config.soa.refresh", |it| Some(seconds(it))).reloads(),
+        /// Seconds after which a secondary name server retries a failed refresh. Default: 600, or 5
+        /// with zone transfer.
+        retry: Option<Duration> => key_with("dns_config.soa.retry", |it| Some(seconds(it))).reloads(),
+        /// Seconds after which a secondary name server stops answering. Default: 86400, or 2419200
+        /// (four weeks) with zone transfer.
+        expire: Option<Duration> => key_with("dns_config.soa.expire", |it| Some(seconds(it))).reloads(),
         /// TTL in seconds of negative answers (RFC 2308 §4), and of the SOA record itself.
         min_ttl: Duration => key_with("dns_config.soa.min_ttl", seconds).reloads(),
     }
@@ -96,6 +100,8 @@ keys! {
         slow_zones: Vec<String>,
         /// The name servers for all other names.
         recursors: RecursorOptions => part(),
+        /// The name servers that get a copy of the zone.
+        transfer: TransferOptions => part(),
     }
     pub fn new(datacenter: Datacenter, node_name: NodeName);
 }
@@ -151,6 +157,9 @@ pub enum SettingsError {
         /// Time found, in seconds.
         seconds: u64,
     },
+    /// A TSIG key lacks its name or its secret.
+    #[error("dns_config.transfer.key_name and dns_config.transfer.key_secret need each other")]
+    HalfKey,
     /// A number outside its range.
     #[error("{key} is {value}, {min} to {max} are allowed")]
     Range {

@@ -14,7 +14,7 @@ keys! {
         /// port can use them. Default: none, and such names are refused.
         addresses: Vec<SocketAddr> => key_with("recursors", name_servers).reloads().shown("DNSRecursors"),
         /// Order in which the recursors are asked: `sequential` or `random`. One that has just
-        /// been silent is asked last.
+        /// failed to answer is asked last.
         strategy: Strategy => key_with("dns_config.recursor_strategy", |it| {
             it.parse("a strategy as a string", |text| {
                 text.parse().map_err(|_| format!("{text:?} is neither sequential nor random"))
