@@ -4,14 +4,69 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use prometheus_client::metrics::counter::Counter;
+use tokio::sync::watch;
 
 use super::StartError;
-use super::reload::Answers;
 use crate::config::Config;
-use crate::dns;
 use crate::metrics::Metrics;
 use crate::store;
 use crate::task::Tasks;
+use crate::{dns, leader};
+
+/// The settings of DNS in force.
+#[derive(Clone, Debug)]
+pub(super) struct Answers {
+    /// What all workers follow.
+    settings: Arc<ArcSwap<dns::Settings>>,
+    /// The zone that this server publishes while it leads. Each reload sends it again.
+    pub(super) zone: watch::Sender<Option<leader::ZoneConfig>>,
+    /// Origins of the static zones, which are loaded once.
+    slow_zones: Vec<String>,
+}
+
+/// Validated settings that are not in force yet.
+pub(super) struct NextAnswers(dns::Settings, Option<leader::ZoneConfig>);
+
+impl NextAnswers {
+    fn new(options: dns::Options) -> Result<Self, dns::SettingsError> {
+        let (domain, secondaries) = (options.domain.clone(), options.transfer.notify.clone());
+        let settings = dns::Settings::new(options)?;
+        let zone = settings.transferred().map(|settings| leader::ZoneConfig {
+            domain,
+            settings: Arc::clone(settings),
+            secondaries,
+        });
+        Ok(Self(settings, zone))
+    }
+}
+
+impl Answers {
+    fn new(options: dns::Options) -> Result<Self, dns::SettingsError> {
+        let slow_zones = options.slow_zones.clone();
+        let NextAnswers(settings, zone) = NextAnswers::new(options)?;
+        Ok(Self {
+            settings: Arc::new(ArcSwap::from_pointee(settings)),
+            zone: watch::Sender::new(zone),
+            slow_zones,
+        })
+    }
+
+    /// Validates the options of a reload.
+    pub(super) fn prepare(
+        &self,
+        options: &dns::Options,
+    ) -> Result<NextAnswers, dns::SettingsError> {
+        let mut options = options.clone();
+        options.slow_zones.clone_from(&self.slow_zones);
+        NextAnswers::new(options)
+    }
+
+    /// Puts settings in force.
+    pub(super) fn store(&self, NextAnswers(settings, zone): NextAnswers) {
+        self.settings.store(Arc::new(settings));
+        self.zone.send_replace(zone);
+    }
+}
 
 /// DNS as the other parts see it.
 pub(super) struct DnsHandles {
@@ -40,11 +95,17 @@ pub(super) async fn start(
     };
     let mut options = config.answers.clone();
     options.slow_zones = zones.origins().to_vec();
-    let slow_zones = options.slow_zones.clone();
-    let settings = Arc::new(ArcSwap::from_pointee(dns::Settings::new(options)?));
+    let answers = Answers::new(options)?;
+    let settings = Arc::clone(&answers.settings);
+    let primary = dns::Primary::new(catalog.clone(), metrics);
+    if config.identity.server {
+        let (own, reloaded) = (listen.addresses.clone(), answers.zone.subscribe());
+        primary.notify(own, Arc::clone(&settings), reloaded, tasks);
+    }
     let help = dns::Help {
         zones,
         recursors: dns::Recursors::new(listen.slow.forwarded_max, metrics),
+        primary,
         behind,
         datacenters: datacenters.clone(),
         settings: Arc::clone(&settings),
@@ -65,10 +126,6 @@ pub(super) async fn start(
     let explainer = dns::Explainer::new(sources.clone(), help.clone());
     let handlers = move || dns::Responder::new(sources.clone());
     let handle = dns::start(listen, help, handlers, metrics, tasks)?;
-    let answers = Answers {
-        settings,
-        slow_zones,
-    };
     Ok(Some(DnsHandles {
         handle,
         answers,

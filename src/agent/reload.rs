@@ -11,6 +11,7 @@ use arc_swap::ArcSwap;
 use serde_json::Value;
 use tokio::sync::{Mutex, Semaphore, oneshot};
 
+use super::answers::{Answers, NextAnswers};
 use super::descriptors;
 use super::logging::Dial;
 use crate::api::Capacity;
@@ -24,15 +25,6 @@ use crate::{dns, http};
 
 /// Reloads that may be under way or wait for the one that is.
 const RELOADS_MAX: usize = 16;
-
-/// How DNS answers, where it runs.
-#[derive(Clone, Debug)]
-pub(super) struct Answers {
-    /// What all workers follow.
-    pub(super) settings: Arc<ArcSwap<dns::Settings>>,
-    /// Origins of the static zones, which are loaded once.
-    pub(super) slow_zones: Vec<String>,
-}
 
 /// What a reload changes.
 #[derive(Debug)]
@@ -147,7 +139,7 @@ impl Reloader {
         let limits = next.local.limits.clone();
         self.parts.local.load(&next.definitions, limits).await?;
         if let (Some(running), Some(settings)) = (&self.parts.answers, answers) {
-            running.settings.store(Arc::new(settings));
+            running.store(settings);
         }
         super::shared::limit_memory(&self.parts.capacity, &next);
         http.set_client_connections_max(next.http.client_connections_max);
@@ -182,7 +174,7 @@ impl Reloader {
             Ok(None) => {}
             Ok(Some(settings)) => {
                 if let Some(answers) = &self.parts.answers {
-                    answers.settings.store(Arc::new(settings));
+                    answers.store(settings);
                 }
             }
             Err(error) => tracing::error!(
@@ -192,12 +184,8 @@ impl Reloader {
         }
     }
 
-    fn answers(&self, next: &Config) -> Result<Option<dns::Settings>, dns::SettingsError> {
-        let Some(answers) = &self.parts.answers else {
-            return Ok(None);
-        };
-        let mut options = next.answers.clone();
-        options.slow_zones.clone_from(&answers.slow_zones);
-        dns::Settings::new(options).map(Some)
+    fn answers(&self, next: &Config) -> Result<Option<NextAnswers>, dns::SettingsError> {
+        let answers = self.parts.answers.as_ref();
+        answers.map(|it| it.prepare(&next.answers)).transpose()
     }
 }

@@ -128,6 +128,10 @@ pub(super) async fn open(
     server.leader.get_or_init(|| api.clone());
     let (reconciled, lan) = (config.leader.clone(), membership.lan.clone());
     leader::start(reconciled, lan, reader.clone(), &raft, &layers.middle);
+    if let Some(dns) = &server.dns {
+        let (zone, lan) = (dns.answers.zone.subscribe(), membership.lan.clone());
+        leader::start_zone(zone, lan, reader.clone(), &raft, &layers.middle);
+    }
     servers::start(config, &membership.lan, &raft, &layers.middle).await;
     let datacenter = config.identity.datacenter.clone();
     servers::follow_kinds(datacenter, &membership.lan, &api, &layers.middle);

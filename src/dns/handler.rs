@@ -53,6 +53,8 @@ pub enum Reply {
     Slow,
     /// The recursors answer this name: hand the query to the slow path.
     Forward,
+    /// A secondary may be asking for the zone or its serial: hand the query to the zone's primary.
+    Transfer,
     /// The buffer holds an answer with an alias, whose target the recursors may know: hand it to the
     /// slow path, or send it as it is.
     Alias {
@@ -70,7 +72,7 @@ impl Reply {
             Self::Send(octets) => octets,
             Self::Alias { octets, .. } => octets.into(),
             Self::Drop => 0,
-            Self::Slow | Self::Forward => received.length,
+            Self::Slow | Self::Forward | Self::Transfer => received.length,
         };
         buffer.get(..octets).unwrap_or_default()
     }

@@ -52,6 +52,7 @@ mod subject;
 mod tags;
 mod tcp;
 mod tools;
+mod transfer;
 mod ttls;
 mod zone;
 
@@ -74,6 +75,7 @@ pub use settings::Settings;
 pub use slow::Help;
 pub use socket::BindError;
 pub use static_zones::{StaticZones, ZonesError};
+pub use transfer::Primary;
 
 #[cfg(test)]
 mod tests;

@@ -240,7 +240,7 @@ impl<H: Handler> Desk<'_, H> {
                 self.row.dropped.add(1);
                 0
             }
-            Reply::Slow | Reply::Forward | Reply::Alias { .. } => {
+            Reply::Slow | Reply::Forward | Reply::Transfer | Reply::Alias { .. } => {
                 self.row.slow.add(1);
                 let to = || Return::Datagram(Arc::clone(socket), slot.local);
                 self.slow.hand_over(reply, &received, buffer, to)

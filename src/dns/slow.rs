@@ -34,8 +34,10 @@ use super::recursors::{Completion, Recursors};
 use super::settings::Settings;
 use super::socket::{Datagrams, Local};
 use super::static_zones::{Answer, StaticZones};
+use super::transfer::Primary;
 use crate::clock;
 use crate::metrics::Metrics;
+use crate::store;
 use crate::task::Tasks;
 
 /// The door to the slow path; clones lead to the same pool.
@@ -43,7 +45,7 @@ use crate::task::Tasks;
 pub(crate) struct Slow {
     jobs: mpsc::Sender<(Job, Return)>,
     rooms: Rooms,
-    freshness: Arc<Freshness>,
+    pub(super) help: Arc<Help>,
     counters: Arc<Counters>,
 }
 
@@ -92,6 +94,8 @@ pub struct Help {
     pub zones: StaticZones,
     /// The recursors, asked for names outside all zones.
     pub recursors: Recursors,
+    /// Answers secondary name servers.
+    pub primary: Primary,
     /// The upstream, asked for data that memory lacks.
     pub behind: Upstream,
     /// The other datacenters, asked for their names.
@@ -100,6 +104,19 @@ pub struct Help {
     pub settings: Arc<ArcSwap<Settings>>,
     /// Tells when there is a first state to answer from.
     pub freshness: Arc<Freshness>,
+}
+
+impl Help {
+    /// Has the primary answer a secondary; gives the messages of the answer.
+    pub(super) async fn transfer(
+        &self,
+        query: &[u8],
+        received: &ReceivedQuery,
+    ) -> mpsc::Receiver<Vec<u8>> {
+        self.primary
+            .answer(query, received, self.settings.load_full())
+            .await
+    }
 }
 
 impl From<StaticZones> for Help {
@@ -111,6 +128,7 @@ impl From<StaticZones> for Help {
         Self {
             zones,
             recursors: Recursors::new(SlowLimits::default().forwarded_max, &Metrics::new()),
+            primary: Primary::new(store::open_server().1, &Metrics::new()),
             behind: Upstream::Nobody,
             datacenters: Datacenters::default(),
             settings: Arc::new(ArcSwap::from_pointee(settings)),
@@ -121,7 +139,7 @@ impl From<StaticZones> for Help {
 
 /// The state that the tasks of the pool share.
 struct Pool {
-    help: Help,
+    help: Arc<Help>,
     memory: Arc<dyn Memory>,
     rooms: Rooms,
     working: Semaphore,
@@ -145,9 +163,9 @@ impl Slow {
             own: room(),
             recursors: room(),
         };
-        let freshness = Arc::clone(&help.freshness);
+        let help = Arc::new(help);
         let pool = Arc::new(Pool {
-            help,
+            help: Arc::clone(&help),
             memory,
             rooms: rooms.clone(),
             working: Semaphore::new(limits.concurrent_max),
@@ -159,7 +177,7 @@ impl Slow {
         Self {
             jobs,
             rooms,
-            freshness,
+            help,
             counters,
         }
     }
@@ -188,7 +206,7 @@ impl Slow {
         self.counters.slow_full.inc();
         match step {
             Reply::Alias { .. } => message.len(),
-            Reply::Slow if !self.freshness.is_loaded() => 0,
+            Reply::Slow if !self.help.freshness.is_loaded() => 0,
             _ => fail(buffer, received.length, step, Code::NoReachableAuthority),
         }
     }
@@ -219,6 +237,16 @@ impl Pool {
             }
             // Memory has left the rest to the recursors: the wait for them takes one of their places.
             job.place = self.rooms.enter(job.step);
+        }
+        if job.step == Reply::Transfer {
+            let answer = self
+                .help
+                .transfer(&job.message, &job.received)
+                .await
+                .recv()
+                .await;
+            let answer = answer.unwrap_or_else(|| failure(&job, Code::Other));
+            return self.send(&job, answer, to);
         }
         let settings = self.help.settings.load_full();
         let completed =

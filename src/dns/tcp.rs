@@ -72,6 +72,8 @@ enum Next {
     Wait(oneshot::Receiver<Vec<u8>>),
     /// The slow path answers, and later queries may pass.
     Defer(oneshot::Receiver<Vec<u8>>),
+    /// The primary answers this query, with any number of messages.
+    Transfer(Vec<u8>),
 }
 
 /// A reason to close the connection; the peer is not told.
@@ -146,8 +148,11 @@ impl<H: Handler> Connection<H> {
         // Answers go out whole, so there is nothing to wait for.
         let _ = self.stream.set_nodelay(true);
         let Err(closed) = self.serve().await;
-        // A client that has only stopped sending still waits for its answers.
-        while let Some((answer, start)) = self.pending.next().await {
+        // A client that has only stopped sending still waits for its answers. After a failed write, the
+        // stream may end within a message.
+        while self.outgoing.is_empty()
+            && let Some((answer, start)) = self.pending.next().await
+        {
             self.push(answer.as_deref(), start);
             if self.flush().await.is_err() {
                 break;
@@ -221,7 +226,7 @@ impl<H: Handler> Connection<H> {
             }
             let range = at + 2..at + 2 + length;
             at = range.end;
-            answered |= self.answer(range).await;
+            answered |= self.answer(range).await?;
             if self.outgoing.len() >= FLUSH_OCTETS {
                 self.flush().await?;
             }
@@ -232,7 +237,7 @@ impl<H: Handler> Connection<H> {
     }
 
     /// Answers one query, which stands in `incoming`; whether it has or will have an answer.
-    async fn answer(&mut self, range: std::ops::Range<usize>) -> bool {
+    async fn answer(&mut self, range: std::ops::Range<usize>) -> Result<bool, CloseReason> {
         let server = Arc::clone(&self.server);
         let row = &server.counters.tcp;
         let start = clock::now();
@@ -253,6 +258,7 @@ impl<H: Handler> Connection<H> {
                     row.dropped.add_shared(1);
                     return Next::Nothing;
                 }
+                Reply::Transfer => return Next::Transfer(query.to_vec()),
                 Reply::Slow | Reply::Forward | Reply::Alias { .. } => {
                     row.slow.add_shared(1);
                     let (sender, answer) = oneshot::channel();
@@ -278,14 +284,40 @@ impl<H: Handler> Connection<H> {
             Next::Answered
         });
         match next {
-            Next::Nothing => return false,
+            Next::Nothing => return Ok(false),
+            Next::Transfer(query) => self.transfer(&query, &received, start).await?,
             Next::Answered => {}
             Next::Wait(answer) => self.push(answer.await.ok().as_deref(), start),
             Next::Defer(answer) => self
                 .pending
                 .push(answer.map(move |it| (it.ok(), start)).boxed()),
         }
-        true
+        Ok(true)
+    }
+
+    /// Sends the messages of a zone transfer as the peer takes them. They count as one answer.
+    async fn transfer(
+        &mut self,
+        query: &[u8],
+        received: &ReceivedQuery,
+        start: Instant,
+    ) -> Result<(), CloseReason> {
+        let server = Arc::clone(&self.server);
+        let send = async {
+            let mut messages = server.slow.help.transfer(query, received).await;
+            self.push(messages.recv().await.as_deref(), start);
+            self.flush().await?;
+            while let Some(message) = messages.recv().await {
+                frame(&mut self.outgoing, &message);
+                self.flush().await?;
+            }
+            Ok(())
+        };
+        server
+            .stopping
+            .run_until_cancelled(send)
+            .await
+            .unwrap_or(Err(CloseReason::Stopping))
     }
 
     /// Appends the slow path's answer to a query that arrived at `start`.
@@ -321,11 +353,16 @@ fn missing(octets: &[u8]) -> usize {
     }
 }
 
-/// Appends an answer with its length, and counts it.
-fn push(outgoing: &mut Vec<u8>, message: &[u8], row: &Row, start: Instant) {
+/// Appends an answer, and counts it.
+fn push(outgoing: &mut Vec<u8>, answer: &[u8], row: &Row, start: Instant) {
+    frame(outgoing, answer);
+    row.answer(answer, clock::now() - start, Count::add_shared);
+}
+
+/// Appends a message with its length.
+fn frame(outgoing: &mut Vec<u8>, message: &[u8]) {
     if let Ok(length) = u16::try_from(message.len()) {
         outgoing.extend_from_slice(&length.to_be_bytes());
         outgoing.extend_from_slice(message);
-        row.answer(message, clock::now() - start, Count::add_shared);
     }
 }

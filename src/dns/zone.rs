@@ -17,7 +17,7 @@ use super::select::{Kind, Selection, Spans};
 use super::tools::{Context, Tools, Verdict, fits_type};
 
 /// Service whose instances are the servers.
-const SERVERS: &[u8] = b"consul";
+pub(super) const SERVERS: &[u8] = b"consul";
 /// Most name servers in one answer.
 const NAME_SERVERS_MAX: usize = 3;
 
@@ -177,7 +177,7 @@ fn servers(
     servers
 }
 
-fn addresses(node: &NodeView) -> impl Iterator<Item = IpAddr> {
+pub(super) fn addresses(node: &NodeView) -> impl Iterator<Item = IpAddr> {
     let v4 = node.v4.map(IpAddr::V4).into_iter();
     v4.chain(node.v6.map(IpAddr::V6))
 }

@@ -1,14 +1,29 @@
-//! Picks the queries that the recursors answer or complete.
+//! Picks the queries that the recursors answer or complete, and those of secondary name servers.
 
 use super::Exchange;
 use crate::dns::encode::{Rcode, rtype};
 use crate::dns::handler::Reply;
 use crate::dns::question::{HEADER_OCTETS, QUESTION_TAIL_OCTETS};
+use crate::dns::settings::Home;
+use crate::dns::tools::Tools;
 
 impl Exchange<'_> {
+    /// Whether this server transfers the zone that is asked for. It answers SOA as any agent does until a
+    /// leader has published the zone.
+    #[cold]
+    pub(super) fn is_for_primary(&self, tools: &Tools, home: Home<'_>) -> bool {
+        let zone = self.settings.primary();
+        let is_published = || tools.catalog.peek(|state| state.zone.version().is_some());
+        self.settings.transferred().is_some()
+            && matches!(home, Home::Catalog(_))
+            && self.name.suffix(0) == &*zone.wire
+            && tools.catalog.is_whole()
+            && (self.query.qtype != rtype::SOA || is_published())
+    }
+
     /// Leaves a name that herald does not have to the recursors, if there are any.
     pub(super) fn forward(&self, buffer: &mut [u8]) -> Reply {
-        if self.settings.has_recursors() && !matches!(self.query.qtype, rtype::AXFR | rtype::IXFR) {
+        if self.settings.has_recursors() {
             return Reply::Forward;
         }
         self.refuse(buffer, Rcode::Refused)

@@ -4,7 +4,7 @@
 //! `question` decodes, `subject` reads the name, `service`, `node`, `zone` and `reverse` say which
 //! records there are, `encode` writes them over the query. Nothing here locks, allocates (once the
 //! names asked are known) or waits. `elsewhere` has another datacenter's views answer, and `handover`
-//! picks the queries for the recursors.
+//! picks the queries for the recursors and for the zone's primary.
 //!
 //! **Invariant**: an accepted query always gets a reply.
 
@@ -211,6 +211,14 @@ impl Exchange<'_> {
             return self.refuse(buffer, Rcode::Refused);
         }
         match self.settings.home(self.name) {
+            home if matches!(self.query.qtype, rtype::SOA | rtype::AXFR | rtype::IXFR)
+                && self.is_for_primary(tools, home) =>
+            {
+                Reply::Transfer
+            }
+            _ if matches!(self.query.qtype, rtype::AXFR | rtype::IXFR) => {
+                self.refuse(buffer, Rcode::Refused)
+            }
             Home::Outside => self.forward(buffer),
             Home::Slow => Reply::Slow,
             Home::Catalog(zone) => self.answer_catalog(tools, sites, buffer, zone),
@@ -282,11 +290,6 @@ impl Exchange<'_> {
         let is_static = matches!(subject, Subject::Address(_));
         let mut age = Duration::ZERO;
         let verdict = match self.staleness(tools, is_static) {
-            _ if self.query.qtype == rtype::AXFR => Verdict {
-                rcode: Rcode::NotImp,
-                truncated: false,
-                error: None,
-            },
             // The slow path waits for a first state.
             Staleness::NotReady if subject.needs_catalog() && self.known.is_none() => {
                 return Reply::Slow;

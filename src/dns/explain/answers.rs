@@ -109,6 +109,14 @@ async fn ask(
     match step {
         Reply::Forward => completion().await.answer.unwrap_or_default(),
         Reply::Alias { .. } => completion().await.answer.unwrap_or(message),
+        // Only the SOA record is shown: an explanation must not hand out the zone.
+        Reply::Transfer if question.qtype() == rtype::SOA => help
+            .transfer(&message, &received)
+            .await
+            .recv()
+            .await
+            .unwrap_or_default(),
+        Reply::Transfer => Vec::new(),
         _ => message,
     }
 }

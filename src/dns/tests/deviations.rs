@@ -223,15 +223,20 @@ mod operations {
     }
 
     #[test]
-    fn zone_transfer_is_not_built_either() {
+    fn zone_transfer_is_refused_unless_it_is_configured() {
         let mut world = one();
-        for name in ["consul", "web.service.consul", "no.node.consul"] {
-            let answer = world.ask(&ask(name, "AXFR"));
-            assert_eq!(answer.rcode(), ResponseCode::NotImp);
-            assert!(answer.is_authoritative() && answer.authorities().is_empty());
+        for name in [
+            "consul",
+            "web.service.consul",
+            "no.node.consul",
+            "10.in-addr.arpa",
+        ] {
+            for qtype in ["AXFR", "IXFR"] {
+                let answer = world.ask(&ask(name, qtype));
+                assert_eq!(answer.rcode(), ResponseCode::Refused);
+                assert!(answer.answers().is_empty() && answer.authorities().is_empty());
+            }
         }
-        assert!(world.ask(&ask("consul", "IXFR")).is_nodata());
-        assert!(world.ask(&ask("no.node.consul", "IXFR")).is_nxdomain());
     }
 }
 
@@ -422,7 +427,7 @@ mod reverse_names {
                 answer.soa_owner().unwrap(),
             )
         };
-        for qtype in ["A", "TXT", "NS", "SOA", "AXFR"] {
+        for qtype in ["A", "TXT", "NS", "SOA"] {
             let nodata = (true, false, "10.in-addr.arpa.".to_owned());
             assert_eq!(owner(&mut world, "1.0.0.10.in-addr.arpa", qtype), nodata);
         }
