@@ -46,4 +46,5 @@ mod rights;
 mod simulation;
 mod support;
 mod telemetry;
+mod transfer;
 mod watches;

@@ -14,6 +14,7 @@ use crate::dns::{
     UpstreamFacts,
 };
 use crate::store::catalog::{Deregistration, Operation, Registration};
+use crate::store::zone::{Serial, Version};
 use crate::store::{Command, Outcome, Writer, open_server};
 use crate::types::{
     Address, Check, CheckType, Index, Meta, Node, Service, Status, TaggedAddress, Weights,
@@ -246,6 +247,19 @@ impl World {
         let command = Command::new(0, operations);
         let outcomes = self.writer.apply(vec![(index, command)]).unwrap();
         assert_eq!(outcomes, [Outcome::applied(index)]);
+    }
+
+    /// Publishes the zone with this server's settings, as a leader does.
+    pub(in crate::dns) fn publish_zone(&mut self, serial: u32) -> &mut Self {
+        let version = Version {
+            serial: Serial(serial),
+            settings: Arc::clone(self.sources.settings.load().transferred().unwrap()),
+        };
+        let command = Command::new(0, [crate::store::Operation::Zone(version)]);
+        self.writer
+            .apply(vec![(self.writer.applied().next(), command)])
+            .unwrap();
+        self
     }
 
     /// Registers a node.

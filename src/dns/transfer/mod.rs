@@ -251,3 +251,6 @@ fn origin(state: &State, settings: &Settings) -> Option<(Serial, Origin)> {
     );
     Some((version.serial, origin))
 }
+
+#[cfg(test)]
+mod tests;
