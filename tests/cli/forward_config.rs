@@ -120,6 +120,25 @@ async fn bad_input_is_refused_with_the_reason() {
         ("bind -reverse 10.0.0.0", "invalid CIDR address"),
         ("bind -reverse 10.1.2.3/8", "begins at 10.0.0.0/8"),
         ("bind -reverse ::/0", "all reverse names"),
+        ("-secondary unbound", "expected one of bind, knot, nsd"),
+        ("-secondary bind unbound", "neither a resolver nor -reverse"),
+        ("bind -key-name k", "need -secondary"),
+        (
+            "-secondary nsd -dns-addr ::1 -key-name k",
+            "the key k needs -key-file",
+        ),
+        (
+            "-secondary nsd -dns-addr ::1 -key-file /none",
+            "needs -key-name",
+        ),
+        (
+            "-secondary nsd -dns-addr ::1 -key-name k -key-file /none",
+            "Cannot read /none",
+        ),
+        (
+            "-secondary nsd -dns-addr ::1 -key-name k -key-file /dev/null",
+            "at least 16 are needed",
+        ),
         ("resolv.conf -dns-addr ::1", "agent with -dns-port=53"),
         (
             "resolv.conf -dns-addr [::1]:53 -dns-addr [::2]:53 -dns-addr [::3]:53",

@@ -4,6 +4,7 @@ use std::iter::once;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use itertools::Itertools as _;
 use serde::Deserialize;
 
 use crate::cli::block_on;
@@ -11,8 +12,9 @@ use crate::cli::connection::Connection;
 use crate::client::http::HttpAddress;
 use crate::document::parse_domain;
 
+/// The agent as `/v1/agent/self` describes it.
 #[derive(Deserialize)]
-struct Description {
+pub(super) struct Description {
     #[serde(rename = "DebugConfig")]
     dns: DnsSettings,
     #[serde(rename = "Member")]
@@ -27,6 +29,8 @@ struct DnsSettings {
     domain: String,
     #[serde(rename = "DNSAltDomain")]
     alt_domain: Option<String>,
+    #[serde(rename = "DNSTransferKeyName")]
+    key_name: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -35,24 +39,70 @@ struct Member {
     advertised: IpAddr,
 }
 
-/// Gives one DNS address of the agent, and its domains.
-pub(super) fn ask(connection: &Connection) -> Result<(SocketAddr, Vec<String>)> {
-    let Description { dns, member } = block_on(connection.client()?.get("/v1/agent/self"))?
-        .context("Error querying agent (with -dns-addr, no agent is needed)")?;
-    let listeners = dns.urls.iter().map(|url| {
-        let address = url.split_once("://").and_then(|(_, it)| it.parse().ok());
-        address.with_context(|| format!("The agent gives {url:?} as its DNS address"))
-    });
-    let listeners: Vec<SocketAddr> = listeners.collect::<Result<_>>()?;
-    let remote = remote_address(&connection.address()?, member.advertised);
-    let server = choose(&listeners, remote)?;
-    if remote.is_some() && server.ip().is_loopback() {
-        eprintln!("The agent answers DNS only on {server}: use these settings on its own machine.");
+/// Asks the agent for its description.
+pub(super) fn ask(connection: &Connection) -> Result<Description> {
+    block_on(connection.client()?.get("/v1/agent/self"))?
+        .context("Error querying agent (with -dns-addr, no agent is needed)")
+}
+
+impl Description {
+    /// Gives one DNS address of the agent that this machine reaches.
+    pub(super) fn reachable_address(&self, connection: &Connection) -> Result<SocketAddr> {
+        let remote = remote_address(&connection.address()?, self.member.advertised);
+        let server = choose(&self.listeners()?, remote)?;
+        if remote.is_some() && server.ip().is_loopback() {
+            eprintln!(
+                "The agent answers DNS only on {server}: use these settings on its own machine."
+            );
+        }
+        Ok(server)
     }
-    // The domains go into a configuration file, so the agent's word is validated too.
-    let domains = once(dns.domain).chain(dns.alt_domain.filter(|it| !it.is_empty()));
-    let domains = domains.map(|it| parse_domain(&it).map_err(|why| anyhow!("The agent's {why}")));
-    Ok((server, domains.collect::<Result<_>>()?))
+
+    /// Gives the address of each server of the datacenter, with the DNS port of this agent.
+    pub(super) fn servers(&self, connection: &Connection) -> Result<Vec<SocketAddr>> {
+        let own = choose(&self.listeners()?, Some(self.member.advertised))?;
+        let peers: Vec<SocketAddr> = block_on(connection.client()?.get("/v1/status/peers"))?
+            .context("Error listing the servers (with -dns-addr, no agent is needed)")?;
+        ensure!(
+            !peers.is_empty(),
+            "The agent knows no servers: give -dns-addr"
+        );
+        if own.ip() != self.member.advertised
+            && peers.iter().any(|it| it.ip() == self.member.advertised)
+        {
+            eprintln!(
+                "This server answers DNS on {own}, not on its own address: see addresses.dns."
+            );
+        }
+        let servers = peers.iter().map(|it| SocketAddr::new(it.ip(), own.port()));
+        Ok(servers.sorted().collect())
+    }
+
+    /// Gives `domain`, and `alt_domain` if there is one.
+    pub(super) fn domains(&self) -> Result<Vec<String>> {
+        let alternative = self.dns.alt_domain.iter().filter(|it| !it.is_empty());
+        once(&self.dns.domain)
+            .chain(alternative)
+            .map(|it| validated(it))
+            .collect()
+    }
+
+    pub(super) fn key_name(&self) -> Result<Option<String>> {
+        self.dns.key_name.as_deref().map(validated).transpose()
+    }
+
+    fn listeners(&self) -> Result<Vec<SocketAddr>> {
+        let listeners = self.dns.urls.iter().map(|url| {
+            let address = url.split_once("://").and_then(|(_, it)| it.parse().ok());
+            address.with_context(|| format!("The agent gives {url:?} as its DNS address"))
+        });
+        listeners.collect()
+    }
+}
+
+/// Validates a name that the agent has told: it goes into a configuration file.
+fn validated(name: &str) -> Result<String> {
+    parse_domain(name).map_err(|why| anyhow!("The agent's {why}"))
 }
 
 /// Gives the address at which other machines reach the agent, unless it was asked on loopback.

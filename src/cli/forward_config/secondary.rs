@@ -1,0 +1,186 @@
+//! Writes the settings that make a name server a secondary of herald's zone. `docs/secondaries.md` gives
+//! the reasons at more length.
+
+use std::net::SocketAddr;
+
+use itertools::Itertools as _;
+
+/// A name server that can keep a copy of the zone.
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+pub(super) enum Secondary {
+    Bind,
+    Knot,
+    Nsd,
+    Powerdns,
+}
+
+/// The zone, and the servers that it is transferred from.
+#[derive(Debug)]
+pub(super) struct Primaries {
+    pub(super) servers: Vec<SocketAddr>,
+    pub(super) zone: String,
+    pub(super) key: Option<Key>,
+}
+
+/// A TSIG key for hmac-sha256.
+#[derive(Debug)]
+pub(super) struct Key {
+    pub(super) name: String,
+    /// In base64.
+    pub(super) secret: String,
+}
+
+impl Secondary {
+    /// Writes the settings.
+    pub(super) fn snippet(self, primaries: &Primaries) -> String {
+        let settings = match self {
+            Self::Bind => bind(primaries),
+            Self::Knot => knot(primaries),
+            Self::Nsd => nsd(primaries),
+            Self::Powerdns => powerdns(primaries),
+        };
+        format!(
+            "{settings}# Each herald server needs this machine in dns_config.transfer.notify.\n"
+        )
+    }
+}
+
+impl Primaries {
+    fn each_server(&self, separator: &str, write: impl Fn(&SocketAddr) -> String) -> String {
+        self.servers.iter().map(write).join(separator)
+    }
+
+    /// Writes the part about the key, or nothing.
+    fn with_key(&self, write: impl Fn(&str, &str) -> String) -> String {
+        let key = self.key.as_ref();
+        key.map(|key| write(&key.name, &key.secret))
+            .unwrap_or_default()
+    }
+}
+
+fn bind(primaries: &Primaries) -> String {
+    let zone = &primaries.zone;
+    let key = primaries.with_key(|name, secret| {
+        format!("key \"{name}\" {{ algorithm hmac-sha256; secret \"{secret}\"; }};\n")
+    });
+    let signed = primaries.with_key(|name, _| format!(" key \"{name}\""));
+    let servers = primaries.each_server("\n", |it| {
+        format!("        {} port {}{signed};", it.ip(), it.port())
+    });
+    let addresses = primaries.servers.iter().map(SocketAddr::ip).unique();
+    let tcp = addresses
+        .map(|ip| format!("server {ip} {{ tcp-only yes; }};"))
+        .join("\n");
+    format!(
+        "\
+# Save as /etc/bind/herald.conf, include that file in named.conf.local and restart BIND.
+# Add this line to the options in named.conf.options, or changes come up to 0.5 s later:
+#   serial-query-rate 1000;
+# Linux reports a closed UDP port only once a second, and BIND waits 5 s for each missing report.
+{tcp}
+{key}zone \"{zone}\" {{
+    type secondary;
+    file \"{zone}.zone\";
+    # BIND asks in this order, and waits 30 s for a machine that is down. Put a server on this
+    # machine first, if there is one.
+    primaries {{
+{servers}
+    }};
+    try-tcp-refresh no;
+    # Follows the timers of the zone. The least would be 300 s.
+    min-refresh-time 1;
+    min-retry-time 1;
+    max-records-per-type 0;
+    # Services and tags are no host names.
+    check-names ignore;
+    allow-transfer {{ none; }};
+}};
+"
+    )
+}
+
+fn knot(primaries: &Primaries) -> String {
+    let zone = &primaries.zone;
+    let key = primaries.with_key(|name, secret| {
+        format!("key:\n  - id: {name}\n    algorithm: hmac-sha256\n    secret: {secret}\n")
+    });
+    let signed = primaries.with_key(|name, _| format!("\n    key: {name}"));
+    let ids = (1..=primaries.servers.len()).map(|number| format!("herald-{number}"));
+    let remotes = ids.clone().zip(&primaries.servers).map(|(id, it)| {
+        format!(
+            "  - id: {id}\n    address: {}@{}{signed}",
+            it.ip(),
+            it.port()
+        )
+    });
+    let (remotes, ids) = (remotes.format("\n"), ids.format(", "));
+    format!(
+        "\
+# Save as /etc/knot/herald.conf, include that file in knot.conf and restart Knot.
+server:
+    # Without rotation every client takes the first address.
+    answer-rotation: on
+    automatic-acl: on
+{key}remote:
+{remotes}
+zone:
+  - domain: {zone}
+    master: [{ids}]
+    # Keeps the zone in the journal alone: writing a file at each change costs eight times the CPU.
+    zonefile-sync: -1
+    zonefile-load: none
+    journal-content: all
+"
+    )
+}
+
+fn nsd(primaries: &Primaries) -> String {
+    let zone = &primaries.zone;
+    let key = primaries.with_key(|name, secret| {
+        format!("key:\n    name: {name}\n    algorithm: hmac-sha256\n    secret: \"{secret}\"\n")
+    });
+    let signed = primaries.key.as_ref().map_or("NOKEY", |key| &key.name);
+    let servers = primaries.each_server("\n", |it| {
+        let (ip, port) = (it.ip(), it.port());
+        format!("    request-xfr: {ip}@{port} {signed}\n    allow-notify: {ip} {signed}")
+    });
+    format!(
+        "\
+# Save as /etc/nsd/nsd.conf.d/herald.conf and restart NSD.
+server:
+    xfrd-reload-timeout: 0
+    # NSD ignores each NOTIFY while it waits for a machine that is down. The default is 120 s.
+    tcp-timeout: 3
+    # Without a current zone file, a restart while herald is gone loses the zone.
+    zonefiles-write: 1
+    # Without rotation every client takes the first address.
+    round-robin: yes
+    # The rate limit drops answers from 200 a second on. Keep it if strangers can ask this server.
+    rrl-ratelimit: 0
+{key}zone:
+    name: {zone}
+    zonefile: /var/lib/nsd/{zone}.zone
+{servers}
+"
+    )
+}
+
+fn powerdns(primaries: &Primaries) -> String {
+    let zone = &primaries.zone;
+    let servers = primaries.each_server(" ", SocketAddr::to_string);
+    let key = primaries.with_key(|name, secret| {
+        format!(
+            "#   pdnsutil import-tsig-key {name} hmac-sha256 {secret}\n\
+             #   pdnsutil activate-tsig-key {zone} {name} secondary\n"
+        )
+    });
+    format!(
+        "\
+# Save as /etc/powerdns/pdns.d/herald.conf, run these commands and restart PowerDNS:
+#   pdnsutil create-secondary-zone {zone} {servers}
+{key}# Leave the zone's metadata IXFR off: with it PowerDNS loses records.
+secondary=yes
+xfr-cycle-interval=1
+"
+    )
+}
