@@ -25,7 +25,7 @@ from support import eventually, run
 
 ROUND_TRIP = 0.040
 TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x400454CA, 0x0001, 0x1000
-TYPES = {"A": 1, "NS": 2, "SOA": 6, "PTR": 12, "TXT": 16, "SRV": 33, "OPT": 41}
+TYPES = {"A": 1, "NS": 2, "CNAME": 5, "SOA": 6, "PTR": 12, "TXT": 16, "AAAA": 28, "SRV": 33, "OPT": 41}
 RCODES = "NOERROR", "FORMERR", "SERVFAIL", "NXDOMAIN", "NOTIMP", "REFUSED"
 EXTENDED_ERROR = 15
 SETTINGS = """
@@ -66,8 +66,8 @@ def read_name(message, at):
 
 def read_value(message, kind, at, end):
     """Returns the data of a record as text. Of an OPT record it returns the extended error."""
-    if kind == "A":
-        return socket.inet_ntoa(message[at:end])
+    if kind in ("A", "AAAA"):
+        return socket.inet_ntop(socket.AF_INET if kind == "A" else socket.AF_INET6, message[at:end])
     if kind == "SRV":
         return f"{read_name(message, at + 6)[0]}:{int.from_bytes(message[at + 4 : at + 6], 'big')}"
     if kind == "TXT":
@@ -99,6 +99,8 @@ def read_answer(message):
 
 class Agent:
     """One agent. It keeps its data and its log over restarts."""
+
+    dns_port = 8600
 
     def __init__(self, datacenter, binary, name, *flags):
         self.datacenter, self.binary, self.name = datacenter, binary, name
@@ -152,7 +154,7 @@ class Agent:
         query += struct.pack(">xHH", TYPES[kind], 1) + struct.pack(">xHH6x", TYPES["OPT"], 1232) * edns
         with socket.socket(type=socket.SOCK_STREAM if tcp else socket.SOCK_DGRAM) as channel:
             channel.settimeout(seconds)
-            channel.connect((self.address, 8600))
+            channel.connect((self.address, self.dns_port))
             channel.send(struct.pack(">H", len(query)) * tcp + query)
             try:
                 if not tcp:
