@@ -6,6 +6,8 @@
 //! `failure SECONDS SERVER [ARGUMENT …]` shows what a node that fails does to the latency of
 //! others' queries: see `failure`.
 //!
+//! `floods SECONDS FLOODS DIRECTORY HERALD …` floods a real agent: see `floods`.
+//!
 //! `SECONDS SERVER [ARGUMENT …]` starts the server (which prints `ready ADDRESS:PORT` and answers
 //! `stats`), then
 //! 1. measures its saturation with as many queries in flight as keep it busy;
@@ -40,6 +42,7 @@ use nix::sys::time::TimeSpec;
 use process::Server;
 
 mod failure;
+mod floods;
 mod process;
 
 /// Message ids wrap after 65,536 queries of a socket: with this many sockets, after seconds.
@@ -75,11 +78,14 @@ fn main() -> anyhow::Result<()> {
         [mode, seconds, server, rest @ ..] if mode == "failure" => {
             return failure::run(seconds, server, rest);
         }
+        [mode, seconds, names, directory, command @ ..] if mode == "floods" => {
+            return floods::run(seconds, names, directory, command);
+        }
         [seconds, server, rest @ ..] => (seconds, server, rest),
         _ => {
             return say(
                 "usage: overload_load closed SECONDS ADDRESS:PORT NAME TYPE \
-                 | [failure] SECONDS SERVER ...",
+                 | [failure] SECONDS SERVER ... | floods SECONDS FLOODS DIRECTORY HERALD ...",
             );
         }
     };
@@ -204,6 +210,8 @@ fn pause(server: &mut Server, load: &mut Load, saturation: f64) -> anyhow::Resul
 struct Seen {
     sent: u64,
     answers: u64,
+    /// Those of the answers whose RCODE is not NOERROR.
+    errors: u64,
     /// Answers by how long they took: a bucket for each 10 µs up to 1 s.
     times: Vec<u64>,
     longest: Duration,
@@ -214,6 +222,7 @@ impl Seen {
         Self {
             sent: 0,
             answers: 0,
+            errors: 0,
             times: vec![0; 100_000],
             longest: Duration::ZERO,
         }
@@ -230,6 +239,7 @@ impl Seen {
     fn add(&mut self, other: &Self) {
         self.sent += other.sent;
         self.answers += other.answers;
+        self.errors += other.errors;
         self.longest = self.longest.max(other.longest);
         for (bucket, more) in self.times.iter_mut().zip(&other.times) {
             *bucket += more;
@@ -266,20 +276,9 @@ struct Load {
 
 impl Load {
     fn new(server: SocketAddr, query: Vec<u8>) -> anyhow::Result<Self> {
-        let mut sockets = Vec::new();
-        for _ in 0..SOCKETS {
-            let socket = UdpSocket::bind(SocketAddr::new(server.ip(), 0))?;
-            socket.connect(server)?;
-            socket.set_nonblocking(true)?;
-            setsockopt(&socket, sockopt::ReceiveTimestampns, &true)?;
-            let octets = 16 << 20;
-            if setsockopt(&socket, sockopt::RcvBufForce, &octets).is_err() {
-                setsockopt(&socket, sockopt::RcvBuf, &octets)?;
-            }
-            sockets.push(socket);
-        }
+        let sockets = (0..SOCKETS).map(|_| client_socket(server));
         Ok(Self {
-            sockets,
+            sockets: sockets.collect::<Result<_, _>>()?,
             times: vec![vec![Duration::ZERO; 65_536]; SOCKETS],
             next: vec![0; SOCKETS],
             turn: 0,
@@ -392,6 +391,7 @@ impl Load {
                     if length >= 12 && buffer[2] & 0x80 != 0 {
                         let id = u16::from_be_bytes([buffer[0], buffer[1]]);
                         seen.note(arrived.saturating_sub(times[usize::from(id)]));
+                        seen.errors += u64::from(rcode(buffer) != Some(0));
                         answers += 1;
                     }
                 }
@@ -420,6 +420,23 @@ impl Load {
         }
         Ok(sum)
     }
+}
+
+/// Opens a socket to `server` that never blocks, stamps its answers and has room for many.
+fn client_socket(server: SocketAddr) -> anyhow::Result<UdpSocket> {
+    let socket = UdpSocket::bind(SocketAddr::new(server.ip(), 0))?;
+    socket.connect(server)?;
+    socket.set_nonblocking(true)?;
+    setsockopt(&socket, sockopt::ReceiveTimestampns, &true)?;
+    let octets = 16 << 20;
+    if setsockopt(&socket, sockopt::RcvBufForce, &octets).is_err() {
+        setsockopt(&socket, sockopt::RcvBuf, &octets)?;
+    }
+    Ok(socket)
+}
+
+fn rcode(answer: &[u8]) -> Option<u8> {
+    answer.get(3).map(|octet| octet & 0x0f)
 }
 
 /// When the kernel received it, since the epoch.
