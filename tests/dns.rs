@@ -450,3 +450,32 @@ async fn static_zones_are_answered_beside_the_catalog() {
     assert_eq!(agent.ask("web.service.consul A").await.data().len(), 3);
     agent.stop().await;
 }
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn workers_rank_above_the_other_threads_where_the_system_allows_it() {
+    let niceness = |task: std::path::PathBuf| {
+        let stat = std::fs::read_to_string(task.join("stat")).ok()?;
+        let (name, fields) = stat.rsplit_once(')')?;
+        Some((
+            name.contains("(dns-"),
+            fields.split(' ').nth(17)?.parse::<i32>().ok()?,
+        ))
+    };
+    let own = niceness("/proc/thread-self".into()).unwrap().1;
+    let probe = std::thread::spawn(|| rustix::process::nice(-3).is_ok());
+    let expected = if probe.join().unwrap() {
+        (own - 3).max(-20)
+    } else {
+        own
+    };
+    // No other agent of this process has this step.
+    let agent = TestAgent::with(r#"{"dns_config": {"worker_priority": 3}}"#).await;
+    eventually(async || {
+        let mut tasks = std::fs::read_dir("/proc/self/task").unwrap().flatten();
+        tasks.any(|task| niceness(task.path()) == Some((true, expected)))
+    })
+    .await;
+    assert_eq!(niceness("/proc/thread-self".into()).unwrap().1, own);
+    agent.stop().await;
+}

@@ -19,6 +19,9 @@ keys! {
         /// that the process may use.
         workers: Option<NonZeroUsize>
             => key_with("dns_config.workers", |it| it.integer(0..=1_024).map(NonZeroUsize::new)),
+        /// Steps of `nice` by which those threads rank above the rest of the agent, so that floods on
+        /// other ports delay no answer. It takes Linux, and root or `LimitNICE`; else it has no effect.
+        worker_priority: u8 = 10 => integer("dns_config.worker_priority", 0..=20),
         /// Whether to move datagrams in batches where the system can.
         batching: bool = true,
         /// What a UDP socket's queue in the kernel may hold, in octets of the kernel's own

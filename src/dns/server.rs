@@ -76,6 +76,11 @@ struct Desk<'a, H> {
 impl<H: Handler> Worker<H> {
     /// Answers until it is stopped, then what is queued, for at most [`WAIT_MAX`].
     pub(crate) fn run(self, config: &Config) {
+        // Only Linux has a priority for each thread.
+        #[cfg(target_os = "linux")]
+        if let Err(error) = rustix::process::nice(-i32::from(config.worker_priority)) {
+            tracing::debug!(%error, "cannot raise the priority of a DNS worker");
+        }
         #[cfg(target_os = "linux")]
         if config.batching {
             return self.serve(config, super::batched::BatchSocket::new);
