@@ -32,6 +32,9 @@ mod rpc;
 mod streams;
 mod tally;
 
+/// Rounds of saturation; the fastest one gives the best load.
+const ROUNDS: u32 = 5;
+
 /// Share of the best load that is measured.
 const MEASURED: f64 = 0.5;
 
@@ -54,6 +57,8 @@ struct Phase {
     lag: Duration,
     /// Share of one core that the agent took.
     busy: f64,
+    /// Share of both cores' time that the host of a virtual machine gave to others.
+    stolen: f64,
     /// Answers that the kernel dropped at the sockets of the load.
     dropped_here: u64,
     counts: Counts,
@@ -71,7 +76,14 @@ pub(crate) fn run(seconds: &str, floods: &str, directory: &str, command: &[Strin
     let recursor = Recursor::bind()?;
     let agent = Agent::start(command, Path::new(directory), recursor.address()?)?;
     let mut load = Load::new(agent.ports.dns, query(agent::NAME, "SRV")?)?;
-    let best = saturate(&mut load, time.min(Duration::from_secs(5)))?;
+    // One stall makes the agent shed, and a closed loop then runs far below the agent's speed.
+    let mut best = 0.0_f64;
+    for _ in 0..ROUNDS {
+        best = best.max(saturate(
+            &mut load,
+            time.min(Duration::from_secs(10)) / ROUNDS,
+        )?);
+    }
     say(&format!("best load over UDP: {best:.0} answers/s"))?;
     let quiet = measure(&agent, &mut load, MEASURED * best, time)?;
 
@@ -104,6 +116,7 @@ pub(crate) fn run(seconds: &str, floods: &str, directory: &str, command: &[Strin
 /// Sends `per_second` queries whatever comes back, and sleeps between the sends.
 fn measure(agent: &Agent, load: &mut Load, per_second: f64, time: Duration) -> Result<Phase> {
     let (counts, drops, used) = (agent.counts()?, load.drops()?, agent.process.used()?);
+    let (stolen, ticks) = stolen_ticks()?;
     let (mut seen, mut lag) = (Seen::new(), Duration::ZERO);
     let start = monotonic();
     let mut received = start;
@@ -122,6 +135,7 @@ fn measure(agent: &Agent, load: &mut Load, per_second: f64, time: Duration) -> R
     }
     let offered = rate(seen.sent, start.elapsed());
     let busy = agent.process.used()?.busy_since(&used);
+    let (stolen_now, ticks_now) = stolen_ticks()?;
     // `Load::settle` would take the core from the floods, whose rates still count.
     let mut heard = monotonic();
     while seen.answers < seen.sent && heard.elapsed() < Duration::from_millis(500) {
@@ -135,9 +149,21 @@ fn measure(agent: &Agent, load: &mut Load, per_second: f64, time: Duration) -> R
         offered,
         lag,
         busy,
+        stolen: (stolen_now - stolen) / (ticks_now - ticks),
         dropped_here: load.drops()? - drops,
         counts: agent.counts()?.since(counts),
     })
+}
+
+/// Reads the ticks that the host has stolen from this machine, and all of its ticks.
+fn stolen_ticks() -> Result<(f64, f64)> {
+    let stat = std::fs::read_to_string("/proc/stat")?;
+    let fields = stat.split_whitespace().skip(1).take(8);
+    let ticks: Vec<f64> = fields.map(str::parse).collect::<Result<_, _>>()?;
+    Ok((
+        *ticks.last().context("/proc/stat is empty")?,
+        ticks.iter().sum(),
+    ))
 }
 
 impl Phase {
@@ -177,6 +203,9 @@ fn show_phases(time: Duration, phases: [&Phase; 2]) -> Result<()> {
     })?;
     row("agent: kernel-dropped, outside names too", "", |it| {
         it.counts.kernel_drops.to_string()
+    })?;
+    row("machine: time stolen by its host", "", |it| {
+        format!("{:.0} %", 100.0 * it.stolen)
     })?;
     row("load: answers dropped here", "0", |it| {
         it.dropped_here.to_string()
