@@ -147,15 +147,9 @@ impl StaticZones {
             // Malformed queries are left to `question`, which judges all others too.
             _ => return Answer::NotCovered,
         };
-        let limit = match received.transport {
-            Transport::Tcp => u16::MAX,
-            Transport::Udp => {
-                let accepted = request.edns.as_ref().map(Edns::max_payload);
-                settings.datagram_max(received.source.ip(), accepted)
-            }
-        };
+        let accepted = request.edns.as_ref().map(Edns::max_payload);
         let collect = Collect {
-            limit,
+            limit: received.answer_max(accepted, settings),
             encoded: Arc::default(),
         };
         self.catalog
