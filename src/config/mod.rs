@@ -257,6 +257,14 @@ impl Config {
     }
 }
 
+/// Parses HCL for `fuzz/`, and validates its keys as those of a file.
+#[cfg(fuzzing)]
+pub fn parse_hcl(text: &str) -> Result<serde_json::Value, Problem> {
+    let node = hcl::parse("fuzz.hcl", text)?;
+    drop(assemble::read(&node));
+    Ok(node.to_json())
+}
+
 #[cfg(test)]
 pub(crate) mod reference;
 #[cfg(test)]

@@ -43,6 +43,8 @@ use crate::tls::Tls;
 use crate::types::{Consistency, Index, NodeId, RequestContext};
 
 pub use error::{ChangeError, FreshError, ProposeError, StartError};
+#[cfg(fuzzing)]
+pub use log_store::reencode_entry;
 // For `benches/raft.rs`.
 #[doc(hidden)]
 pub use log_store::{LogStore, OpenError};
@@ -50,6 +52,8 @@ pub use node::Storage;
 pub(crate) use proposer::APPLIED_HERE;
 pub use proposer::Bounds;
 pub use recover::{RecoverError, StoppedServer};
+#[cfg(fuzzing)]
+pub use snapshots::reencode_header;
 pub use status::{Role, Server, Status};
 pub use types::{ClusterRelation, Contact, Identity, Peer, ServerId};
 

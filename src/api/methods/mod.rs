@@ -119,5 +119,53 @@ impl Service for Methods {
     }
 }
 
+/// The decoders of the agent RPC, for `fuzz/`.
+#[cfg(fuzzing)]
+pub mod fuzz {
+    use super::{catalog, coordinate, health, internal, kv, query, register, session, txn};
+    use crate::api::wire::{Decode as _, Encode as _, answer_field, decode, encode};
+    use crate::api::{Read, Write};
+    use crate::msgpack::Writer;
+
+    /// Each decodes one kind of message and encodes it again; `None` if the message is rejected.
+    pub const CODECS: &[fn(&[u8]) -> Option<Vec<u8>>] = &[
+        write_request::<register::Register>,
+        write_request::<register::Deregister>,
+        write_request::<coordinate::Update>,
+        write_request::<kv::Apply>,
+        write_request::<session::Apply>,
+        write_request::<txn::Apply>,
+        write_request::<query::Apply>,
+        write_request::<internal::EventFire>,
+        read_request::<health::ServiceNodes>,
+        read_request::<kv::ListKeys>,
+        response::<catalog::ServiceNodes>,
+        response::<health::ServiceNodes>,
+        response::<kv::List>,
+        response::<session::List>,
+        response::<query::List>,
+    ];
+
+    fn write_request<M: Write>(bytes: &[u8]) -> Option<Vec<u8>> {
+        Some(M::new(decode(bytes).ok()?).ok()?.request())
+    }
+
+    fn read_request<M: Read>(bytes: &[u8]) -> Option<Vec<u8>> {
+        let request = decode(bytes).ok()?;
+        M::new(&request).ok().map(|_| encode(&request))
+    }
+
+    fn response<M: Read>(bytes: &[u8]) -> Option<Vec<u8>> {
+        let rows = Vec::<M::Row<'_>>::read(&mut answer_field(bytes, M::FIELD).ok()?).ok()?;
+        // A client agent passes the rows on as JSON.
+        drop(serde_json::to_vec(&rows));
+        let mut out = Vec::new();
+        let mut writer = Writer::old(&mut out);
+        writer.map(1);
+        rows.write(writer.key(M::FIELD));
+        Some(out)
+    }
+}
+
 #[cfg(test)]
 mod tests;

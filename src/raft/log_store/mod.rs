@@ -380,3 +380,12 @@ fn half_open(range: &impl RangeBounds<u64>) -> Range<u64> {
     };
     start..end.max(start)
 }
+
+/// Decodes an entry and encodes it again, both without the checksum, for `fuzz/`.
+#[cfg(fuzzing)]
+pub fn reencode_entry(body: &[u8]) -> Option<Vec<u8>> {
+    let key = 1_u64.to_be_bytes();
+    let entry = record::decode_entry(1, &record::seal(&key, body.to_vec())).ok()?;
+    let sealed = record::encode_entry(&entry).expect("a decoded entry fits the format");
+    Some(record::unseal(&key, &sealed).ok()?.to_vec())
+}

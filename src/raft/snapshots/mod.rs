@@ -231,3 +231,11 @@ fn remove(path: &Path) {
         tracing::debug!("{} stays for now: {error}", path.display());
     }
 }
+
+/// Decodes the header of a snapshot and encodes it again, for `fuzz/`.
+#[cfg(fuzzing)]
+pub fn reencode_header(mut bytes: &[u8]) -> Option<Vec<u8>> {
+    let (meta, mut out) = (header::read(&mut bytes).ok()?, Vec::new());
+    header::write(&meta, &mut out).expect("a decoded header fits the format");
+    Some(out)
+}

@@ -1,0 +1,83 @@
+//! A DNS query, from parsing to the response. The first byte selects the settings and the client.
+
+#![no_main]
+
+use std::sync::{Arc, LazyLock};
+
+use arc_swap::ArcSwap;
+use herald::dns::{
+    Datacenters, Freshness, Handler, Options, ReceivedQuery, Reply, Responder, Settings, Sources,
+    Transport, UpstreamFacts,
+};
+use hickory_proto::op::Message;
+use hickory_proto::serialize::binary::{BinDecodable, BinDecoder};
+
+static SOURCES: LazyLock<[Sources; 2]> = LazyLock::new(|| {
+    let defaults = Options::new("dc1".parse().unwrap(), "n1".parse().unwrap());
+    let mut other = defaults.clone();
+    other.alt_domain = Some("alt.example".to_owned());
+    other.slow_zones = vec!["static.example".to_owned()];
+    other.reverse_zones = vec!["10.in-addr.arpa".to_owned()];
+    other.recursors.addresses = vec!["192.0.2.53:53".parse().unwrap()];
+    other.transfer.notify = vec!["127.0.0.1:53".parse().unwrap()];
+    other.enable_truncate = true;
+    other.disable_compression = true;
+    [defaults, other].map(|options| {
+        let datacenters = Datacenters::default();
+        datacenters.set(["dc2".parse().unwrap()]);
+        Sources {
+            catalog: herald_fuzz::CATALOG.clone(),
+            datacenters,
+            settings: Arc::new(ArcSwap::from_pointee(Settings::new(options).unwrap())),
+            freshness: Arc::new(Freshness::fresh()),
+            unencodable: Default::default(),
+            reminders: None,
+        }
+    })
+});
+
+libfuzzer_sys::fuzz_target!(|input: &[u8]| {
+    let Some((mode, query)) = input.split_first() else {
+        return;
+    };
+    let (transport, client, max_bytes) = match (mode >> 1) % 3 {
+        0 => (Transport::Udp, [127, 0, 0, 1], udp_size(query)),
+        1 => (Transport::Udp, [192, 0, 2, 9], udp_size(query).min(1232)),
+        _ => (Transport::Tcp, [127, 0, 0, 1], u16::MAX),
+    };
+    let received = ReceivedQuery {
+        length: query.len(),
+        transport,
+        source: (client, 5353).into(),
+    };
+    let mut buffer = vec![0; query.len().max(65_535)];
+    buffer[..query.len()].copy_from_slice(query);
+
+    let mut responder = Responder::new(SOURCES[usize::from(mode & 1)].clone());
+    let mut reply = responder.handle(&received, &mut buffer);
+    if reply == Reply::Slow {
+        reply = responder.handle_knowing(&received, &mut buffer, &UpstreamFacts::default());
+    }
+
+    let is_query = query.len() >= 12 && query[2] & 0x80 == 0;
+    assert_eq!(reply != Reply::Drop, is_query);
+    let length = match reply {
+        Reply::Send(length) => length,
+        Reply::Alias { octets, .. } => octets.into(),
+        // Whoever takes over needs the query intact.
+        _ => return assert!(buffer.starts_with(query)),
+    };
+    assert!(length <= max_bytes.into(), "{length} > {max_bytes}");
+    assert_eq!(buffer[..2], query[..2], "the id");
+    assert_ne!(buffer[2] & 0x80, 0, "the response flag");
+    let mut decoder = BinDecoder::new(&buffer[..length]);
+    Message::read(&mut decoder).expect("an independent parser accepts the response");
+    assert!(decoder.is_empty(), "bytes follow the response");
+});
+
+/// Bounds the size that the client accepts without parsing: any two bytes could be the type OPT.
+fn udp_size(query: &[u8]) -> u16 {
+    let candidates = query.windows(4).filter(|bytes| bytes[..2] == [0, 41]);
+    let sizes = candidates.map(|bytes| u16::from_be_bytes([bytes[2], bytes[3]]));
+    sizes.fold(512, u16::max)
+}

@@ -1,0 +1,42 @@
+//! A `?filter=` expression, parsed and evaluated for each kind of row.
+
+#![no_main]
+
+use herald::filter::{
+    CatalogRow, Filter, HealthRow, NESTING_MAX, NodeRow, Row, ServiceRow, check_row,
+};
+
+libfuzzer_sys::fuzz_target!(|text: &str| {
+    let state = herald_fuzz::CATALOG.state();
+    let datacenter = &"dc1".parse().unwrap();
+    let entry = state.catalog.node(&"n1".parse().unwrap()).unwrap();
+    let instance = entry.instances().next().unwrap();
+    let service = ServiceRow(&instance.service);
+    let node = NodeRow {
+        node: &entry.node,
+        datacenter,
+    };
+    let health = HealthRow {
+        node: entry,
+        instance,
+        datacenter,
+    };
+    let check = check_row(entry, &instance.checks[0].check, Some(instance));
+    evaluate(text, &node);
+    evaluate(text, &service);
+    evaluate(text, &CatalogRow { node, service });
+    evaluate(text, &health);
+    evaluate(text, &check);
+});
+
+fn evaluate<R: Row>(text: &str, row: &R) {
+    let Ok(filter) = Filter::parse(text, R::KIND) else {
+        return;
+    };
+    let matches = filter.takes(row);
+    // The negation adds two levels, which must not exceed the limit.
+    if text.matches('(').count() + text.matches("not").count() + 2 < NESTING_MAX {
+        let negation = Filter::parse(&format!("not ({text})"), R::KIND).unwrap();
+        assert_ne!(negation.takes(row), matches);
+    }
+}

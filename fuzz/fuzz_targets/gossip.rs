@@ -1,0 +1,127 @@
+//! Gossip: the input is taken both as a packet and as a stream, and its messages go to a pool.
+
+#![no_main]
+
+use std::cell::RefCell;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use arc_swap::ArcSwapOption;
+use herald::gossip::actions::Actions;
+use herald::gossip::admission::Open;
+use herald::gossip::keyring::{Key, Keyring};
+use herald::gossip::serf::{self, Input, Own, SavedState, Serf, Tags};
+use herald::gossip::wire::{Assembler, Codec, Message, Settings, StreamMessage, seal_stream};
+use herald::gossip::{swim, tags};
+
+const PEER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2)), 8301);
+
+/// The key of most encrypted test vectors.
+static KEYRING: LazyLock<Arc<Keyring>> =
+    LazyLock::new(|| Arc::new(Keyring::new(Key::new(&Vec::from_iter(0..16)).unwrap())));
+
+thread_local! {
+    // Creating a codec takes longer than most inputs do.
+    static CODECS: RefCell<[Codec; 2]> = RefCell::new([false, true].map(|labelled| {
+        Codec::new(settings(labelled), Arc::new(ArcSwapOption::new(Some(KEYRING.clone()))))
+    }));
+}
+
+libfuzzer_sys::fuzz_target!(|input: &[u8]| {
+    let own = Own {
+        // The test vectors often name this node, so their messages concern the receiver.
+        name: "s2".into(),
+        address: ([127, 0, 0, 1], 8301).into(),
+        tags: Tags::new(),
+    };
+    let (serf, swim, saved) = (
+        serf::Config::default(),
+        swim::Config::lan(),
+        SavedState::default(),
+    );
+    let mut pool = Serf::new(serf, swim, own, Arc::new(Open), &saved, 1, Duration::ZERO).unwrap();
+    let mut actions = Actions::new();
+    let mut deliver = |input: Input<'_>| drop(pool.handle(Duration::ZERO, input, &mut actions));
+
+    let labelled = input.first() == Some(&244);
+    CODECS
+        .with_borrow_mut(|codecs| packet(input, &mut codecs[usize::from(labelled)], &mut deliver));
+    stream(input, &settings(labelled), &mut deliver);
+
+    // Timers and the node's own messages work with the clocks and incarnations that it has accepted.
+    for input in [Input::Tick, Input::Tick, Input::Leave, Input::Tick] {
+        drop(pool.handle(pool.deadline(), input, &mut actions));
+    }
+    for member in pool.members() {
+        drop(tags::Server::of(&member));
+    }
+    let mut state = Vec::new();
+    pool.write_exchange(false, true, &mut state);
+    StreamMessage::decode(&state).expect("a peer accepts the pool's state");
+    for (_, _, payload) in actions.packets() {
+        let opened = CODECS.with_borrow_mut(|[codec, _]| codec.open(payload, &mut |_| {}));
+        opened.expect("a peer accepts the pool's packets");
+    }
+});
+
+fn settings(labelled: bool) -> Settings {
+    Settings {
+        label: if labelled { "blue" } else { "" }.as_bytes().into(),
+        compress: true,
+        // The fuzzer cannot encrypt, so accept plain input too.
+        verify_incoming: false,
+        verify_outgoing: true,
+    }
+}
+
+fn packet(input: &[u8], codec: &mut Codec, deliver: &mut dyn FnMut(Input<'_>)) {
+    let mut last = Vec::new();
+    let _ = codec.open(input, &mut |message| {
+        last.clear();
+        message.encode(&mut last);
+        assert_eq!(Message::decode(&last), Ok(message));
+        let from = PEER;
+        deliver(Input::Swim(swim::Input::Packet { from, message }));
+    });
+    if is_sampled(input)
+        && let Ok(sent) = Message::decode(&last)
+    {
+        let mut datagram = Vec::new();
+        codec.seal(&last, true, &mut datagram);
+        let opened = codec.open(&datagram, &mut |message| assert_eq!(message, sent));
+        assert_eq!(opened, Ok(()));
+    }
+}
+
+fn stream(input: &[u8], settings: &Settings, deliver: &mut dyn FnMut(Input<'_>)) {
+    let content = assemble([input], settings);
+    assert_eq!(assemble(input.chunks(3), settings), content);
+    let Some(Ok(message)) = content.as_deref().map(StreamMessage::decode) else {
+        return;
+    };
+    let encoded = message.to_octets();
+    assert_eq!(StreamMessage::decode(&encoded).as_ref(), Ok(&message));
+    if is_sampled(input) {
+        let sealed = seal_stream(&encoded, settings, Some(&KEYRING));
+        assert_eq!(assemble([&sealed[..]], settings), Some(encoded));
+    }
+    if let StreamMessage::PushPull(remote) = message {
+        deliver(Input::Exchanged {
+            from: PEER,
+            remote,
+            ignore_old: false,
+        });
+    }
+}
+
+fn assemble<'a>(parts: impl IntoIterator<Item = &'a [u8]>, settings: &Settings) -> Option<Vec<u8>> {
+    let mut assembler = Assembler::new(settings.clone(), Some(&KEYRING));
+    let mut parts = parts.into_iter();
+    parts.find_map(|part| Some(assembler.push(part).ok()??.to_vec()))
+}
+
+/// Encrypting every input would take most of the time.
+fn is_sampled(input: &[u8]) -> bool {
+    input.len().is_multiple_of(16)
+}

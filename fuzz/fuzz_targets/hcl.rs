@@ -1,0 +1,47 @@
+//! A configuration file in HCL: parsed, validated, printed and parsed again.
+
+#![no_main]
+
+use herald::config::parse_hcl;
+use serde_json::Value;
+
+libfuzzer_sys::fuzz_target!(|text: &str| {
+    let Ok(tree) = parse_hcl(text) else {
+        return;
+    };
+    // Such a file is JSON, whose `null` HCL cannot express.
+    if text.trim_start().starts_with('{') {
+        return;
+    }
+    match parse_hcl(&print_members(&tree)) {
+        Ok(again) => assert_eq!(again, tree),
+        // Repeated blocks become a list, which is one level deeper than they were.
+        Err(error) => assert!(error.to_string().contains("nested deeper"), "{error}"),
+    }
+});
+
+fn print_members(object: &Value) -> String {
+    let members = object.as_object().unwrap().iter();
+    let lines = members.map(|(key, value)| format!("{} = {}\n", quote(key), print(value)));
+    lines.collect()
+}
+
+fn print(value: &Value) -> String {
+    match value {
+        Value::Object(_) => format!("{{{}}}", print_members(value)),
+        Value::Array(items) => format!("[{}]", Vec::from_iter(items.iter().map(print)).join(",")),
+        Value::String(text) => quote(text),
+        _ => value.to_string(),
+    }
+}
+
+fn quote(text: &str) -> String {
+    let mut quoted = String::from('"');
+    for character in text.chars() {
+        match character {
+            '"' | '\\' | '$' | '\n' => quoted += &format!("\\x{:02x}", u32::from(character)),
+            _ => quoted.push(character),
+        }
+    }
+    quoted + "\""
+}

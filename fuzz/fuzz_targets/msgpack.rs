@@ -1,0 +1,60 @@
+//! MessagePack: the scanner, the reader, the writer, and the messages of the agent RPC.
+
+#![no_main]
+
+use herald::api::methods::fuzz::CODECS;
+use herald::msgpack::{Reader, Scanner, Writer};
+use herald_fuzz::assert_stable;
+
+libfuzzer_sys::fuzz_target!(|input: &[u8]| {
+    // The scanner frames what the reader then decodes, so they must agree on where a value ends.
+    let length = Reader::new(input).raw().ok().map(<[u8]>::len);
+    let mut scanner = Scanner::new(1, input.len());
+    let mut steps = (0..=input.len()).map(|end| scanner.advance(&input[..end]));
+    let scanned = steps.find_map(Result::transpose);
+    assert_eq!(scanned.and_then(Result::ok), length);
+    if length.is_none() {
+        return;
+    }
+    for dialect in [
+        (|out| Writer::old(out)) as fn(&mut Vec<u8>) -> Writer<'_>,
+        |out| Writer::new(out),
+    ] {
+        let reencode = |bytes: &[u8]| {
+            let mut out = Vec::new();
+            copy(Reader::new(bytes).raw().ok()?, &mut dialect(&mut out));
+            Some(out)
+        };
+        assert_stable(reencode, input);
+    }
+    for codec in CODECS {
+        assert_stable(codec, input);
+    }
+});
+
+/// Copies one well-formed value through the typed methods of reader and writer.
+fn copy(value: &[u8], writer: &mut Writer<'_>) {
+    let reader = || Reader::new(value);
+    let (mut array, mut map) = (reader(), reader());
+    if let Ok(count) = array.array() {
+        writer.array(count);
+        (0..count).for_each(|_| copy(array.raw().unwrap(), writer));
+    } else if let Ok(count) = map.map() {
+        writer.map(count);
+        (0..2 * count).for_each(|_| copy(map.raw().unwrap(), writer));
+    } else if let Ok(text) = reader().text() {
+        writer.text(text);
+    } else if let Ok(bytes) = reader().octets() {
+        writer.octets(bytes);
+    } else if let Ok(number) = reader().signed() {
+        writer.signed(number);
+    } else if let Ok(number) = reader().unsigned::<u64>() {
+        writer.unsigned(number);
+    } else if let Ok(number) = reader().float() {
+        writer.float(number);
+    } else if let Ok(flag) = reader().boolean() {
+        writer.boolean(flag);
+    } else {
+        writer.raw(value);
+    }
+}

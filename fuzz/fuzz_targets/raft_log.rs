@@ -1,0 +1,73 @@
+//! The stored Raft log: entries, commands, snapshots and their headers.
+//!
+//! Checksums are repaired first, or nearly every mutation would end there.
+
+#![no_main]
+
+use std::sync::LazyLock;
+
+use herald::raft::{reencode_entry, reencode_header};
+use herald::store::{State, open_server, snapshot, stored};
+use herald_fuzz::assert_stable;
+
+/// The state that commands are applied to. It has a node, a session and locks.
+static STATE: LazyLock<State> = LazyLock::new(|| {
+    snapshot::read(&mut &include_bytes!("../../tests/vectors/stored/locks.snapshot")[..]).unwrap()
+});
+
+libfuzzer_sys::fuzz_target!(|input: &[u8]| {
+    let mut bytes = input.to_vec();
+    if input.starts_with(b"hrldsnap") {
+        repair(&mut bytes, 10);
+        assert_stable(reencode_header, &bytes);
+    } else if input.starts_with(b"herald\x1aS") {
+        restore(&mut bytes);
+    } else {
+        assert_stable(reencode_entry, input);
+        repair(&mut bytes, 4);
+        apply(&bytes);
+    }
+});
+
+/// Sets the length and the checksum of a frame: `{…, length u32, body, crc32c u32}`.
+fn repair(frame: &mut [u8], length_at: usize) {
+    if let Some(length) = frame.len().checked_sub(length_at + 8) {
+        frame[length_at..][..4].copy_from_slice(&u32::try_from(length).unwrap().to_le_bytes());
+        let (covered, checksum) = frame.split_last_chunk_mut().unwrap();
+        *checksum = crc32c::crc32c(covered).to_le_bytes();
+    }
+}
+
+fn apply(bytes: &[u8]) {
+    let Ok(command) = stored::decode(bytes) else {
+        return;
+    };
+    let encoded = stored::encode(&command);
+    assert_eq!(stored::decode(&encoded).as_ref(), Ok(&command));
+    let mut writer = open_server().0.recover(STATE.clone()).unwrap().finish();
+    let outcome = writer.apply(vec![(writer.applied().next(), command)]);
+    outcome.expect("a command is applied or refused");
+    assert_survives_restart(&writer.state());
+}
+
+fn restore(bytes: &mut [u8]) {
+    // The chunks follow the magic number and the format.
+    let mut rest = bytes.get_mut(10..).unwrap_or_default();
+    while let Some(length) = rest.get(4..8) {
+        let length = u32::from_le_bytes(length.try_into().unwrap()) as usize;
+        let chunk;
+        (chunk, rest) = rest.split_at_mut(rest.len().min(length + 12));
+        repair(chunk, 4);
+    }
+    if let Ok(state) = snapshot::read(&mut &*bytes) {
+        let writer = open_server().0.recover(state).unwrap().finish();
+        assert_survives_restart(&writer.state());
+    }
+}
+
+fn assert_survives_restart(state: &State) {
+    let mut bytes = Vec::new();
+    snapshot::write(state, &mut bytes).unwrap();
+    let restored = snapshot::read(&mut &bytes[..]).expect("a server reads its own snapshot");
+    assert_eq!(restored.digest(), state.digest());
+}
