@@ -1,0 +1,144 @@
+//! Child processes that behave the same however the test or bench was started.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::{Arc, Once};
+use std::time::Duration;
+
+use nix::sys::signal::{Signal, kill};
+use nix::time::ClockId;
+use nix::unistd::Pid;
+use procfs::process::Status;
+
+/// Returns a command for `program` without stdin, without the caller's `CONSUL_*` and `HERALD_*`
+/// variables, and with no signal ignored.
+///
+/// # Panics
+/// A signal handler cannot be installed.
+pub fn command(program: impl AsRef<OsStr>) -> Command {
+    static SIGNALS: Once = Once::new();
+    SIGNALS.call_once(|| catch_ignored_signals().expect("signal handlers can be installed"));
+
+    let mut command = Command::new(program);
+    command.stdin(Stdio::null());
+    for (name, _) in std::env::vars() {
+        if name.starts_with("CONSUL_") || name.starts_with("HERALD_") {
+            command.env_remove(name);
+        }
+    }
+    command
+}
+
+/// Replaces "ignore" by a handler that does nothing. A child inherits an ignored signal, but gets
+/// the default action for a caught one. `nohup` ignores SIGHUP, and a script's `&` the other two.
+fn catch_ignored_signals() -> io::Result<()> {
+    let ignored = status(std::process::id())?.sigign;
+    for signal in [Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT] {
+        if ignored & (1 << (signal as i32 - 1)) != 0 {
+            signal_hook::flag::register(signal as i32, Arc::default())?;
+        }
+    }
+    Ok(())
+}
+
+/// A child process whose output goes to a log file. Dropping it kills the process, and prints the
+/// log if the thread is panicking.
+pub struct Process {
+    command: Command,
+    child: Child,
+    log: PathBuf,
+}
+
+#[expect(clippy::missing_errors_doc, reason = "all are the operating system's")]
+impl Process {
+    /// Starts `command`, usually made by [`command`], and appends its stdout and stderr to `log`.
+    pub fn start(mut command: Command, log: &Path) -> io::Result<Self> {
+        let file = File::options().create(true).append(true).open(log)?;
+        command.stdout(file.try_clone()?).stderr(file);
+        Ok(Self {
+            child: spawn(&mut command)?,
+            command,
+            log: log.to_owned(),
+        })
+    }
+
+    /// Kills the process if it still runs, and starts the same command again.
+    pub fn restart(&mut self) -> io::Result<()> {
+        self.kill()?;
+        self.child = spawn(&mut self.command)?;
+        Ok(())
+    }
+
+    /// Returns the process id.
+    pub fn id(&self) -> u32 {
+        self.child.id()
+    }
+
+    /// Sends `signal`. Do not call this once the process has been killed or seen to exit.
+    pub fn signal(&self, signal: Signal) -> io::Result<()> {
+        Ok(kill(Pid::from_raw(self.id().cast_signed()), signal)?)
+    }
+
+    /// Sends SIGKILL and waits for the exit. Does nothing if the process has exited.
+    pub fn kill(&mut self) -> io::Result<()> {
+        self.child.kill()?;
+        self.child.wait().map(drop)
+    }
+
+    /// Returns the exit status, or `None` while the process runs.
+    pub fn exit_status(&mut self) -> io::Result<Option<ExitStatus>> {
+        self.child.try_wait()
+    }
+
+    /// Returns whether the process runs. Unlike [`Self::exit_status`], this does not reap it.
+    pub fn is_running(&self) -> bool {
+        let stat = inspect(self.id()).and_then(|it| it.stat().map_err(io::Error::other));
+        stat.is_ok_and(|stat| stat.state != 'Z')
+    }
+
+    /// Returns everything in the log file, including the output of earlier starts.
+    pub fn log(&self) -> String {
+        String::from_utf8_lossy(&std::fs::read(&self.log).unwrap_or_default()).into_owned()
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        drop(self.kill());
+        if std::thread::panicking() {
+            eprintln!("--- {:?}\n{}", self.command, self.log());
+        }
+    }
+}
+
+fn spawn(command: &mut Command) -> io::Result<Child> {
+    command.spawn().map_err(|error| {
+        let program = command.get_program().display();
+        io::Error::new(error.kind(), format!("cannot start {program}: {error}"))
+    })
+}
+
+/// Returns the user and system time of all threads of a process, including those that have ended.
+///
+/// # Errors
+/// The process does not exist.
+pub fn cpu_time(process: u32) -> io::Result<Duration> {
+    // Unlike `/proc/PID/stat`, which counts in steps of 10 ms, this clock can measure an idle agent.
+    let clock = ClockId::pid_cpu_clock_id(Pid::from_raw(process.cast_signed()))?;
+    Ok(clock.now()?.into())
+}
+
+/// Returns `/proc/PID/status`, where `vmrss` is the resident memory in KiB and `vmhwm` its peak.
+///
+/// # Errors
+/// The process does not exist.
+pub fn status(process: u32) -> io::Result<Status> {
+    inspect(process)?.status().map_err(io::Error::other)
+}
+
+fn inspect(process: u32) -> io::Result<procfs::process::Process> {
+    procfs::process::Process::new(process.cast_signed()).map_err(io::Error::other)
+}
