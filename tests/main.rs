@@ -43,7 +43,6 @@ mod recorded;
 mod recursors;
 mod replays;
 mod rights;
-mod simulation;
 mod support;
 mod telemetry;
 mod transfer;

@@ -1,23 +1,23 @@
-//! Pools of membership protocols on a simulated network: thousands of runs of what must hold, a
-//! thousand members that join at once, and what two hundred cost.
+//! Runs gossip pools on a simulated network, in one thread and from a seed.
 //!
-//!     cargo bench --bench membership            these; ends with an error if something fails
-//!     cargo bench --bench membership -- 17      each property with the seed 17, as in a failure
-//!     cargo bench --bench membership -- loss    ten hours with a fifth of all packets lost
-//!     cargo bench --bench membership -- large   10,000 members, of which 1 % die in each minute; 19 GB
-//!     HERALD_BENCH_SMOKE=1                      small and quick
+//! `cargo run --release -p herald-gossip-sim -- [SCENARIO] [--smoke]`
 //!
-//! The time is that of one thread for members and network together.
+//! | scenario | runs |
+//! |---|---|
+//! | none | each property thousands of times, 1,000 members that join at once, the cost of 200 |
+//! | a number | each property with that seed, to repeat a failure |
+//! | `loss` | ten hours with 20 % packet loss |
+//! | `large` | 10,000 members, of which 1 % die each minute; takes 19 GB of memory |
+//!
+//! `--smoke` makes a scenario small. Reported CPU times include the simulated network.
 
 #![expect(clippy::print_stdout, reason = "a bench shows a table")]
 
-#[path = "membership/network.rs"]
 mod network;
-#[path = "membership/properties.rs"]
 mod properties;
-#[path = "membership/scenarios.rs"]
 mod scenarios;
-mod support;
+#[cfg(test)]
+mod tests;
 
 use std::alloc::System;
 use std::process::ExitCode;
@@ -34,10 +34,11 @@ use properties::{Property, Run};
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
 fn main() -> ExitCode {
-    let small = support::is_smoke();
+    let small = std::env::args().any(|argument| argument == "--smoke");
     let result = match std::env::args().nth(1).as_deref() {
-        Some("loss") => loss(if small { 10 } else { 100 }),
-        Some("large") => large(if small { 200 } else { 10_000 }),
+        Some("loss") if small => loss(10, Duration::from_secs(30)),
+        Some("loss") => loss(100, Duration::from_secs(3_600)),
+        Some("large") => large(if small { 100 } else { 10_000 }),
         _ => return properties_and_costs(small),
     };
     let result = result.inspect_err(|wrong| println!("failed: {wrong}"));
@@ -45,10 +46,12 @@ fn main() -> ExitCode {
 }
 
 /// Counts the living members that a bad network takes out of the answers, with doubts and without.
-fn loss(count: usize) -> Result<(), String> {
-    println!("{count} members, 20 % loss, up to 100 ms each way; for each of ten hours:");
+fn loss(count: usize, time: Duration) -> Result<(), String> {
+    println!(
+        "{count} members, 20 % loss, up to 100 ms each way; for each of ten runs of {time:?}:"
+    );
     for (title, witnesses) in [("gossip alone", false), ("with doubts", true)] {
-        let run = |seed| scenarios::lossy(seed, count, Duration::from_secs(3_600), witnesses);
+        let run = |seed| scenarios::lossy(seed, count, time, witnesses);
         let mut pools: Vec<_> = (0..10).map(run).collect();
         let each = |figure: fn(&Network) -> usize| pools.iter().map(figure).collect::<Vec<_>>();
         println!("{title}");
@@ -64,7 +67,7 @@ fn loss(count: usize) -> Result<(), String> {
             "  doubts {:?}",
             each(|it| it.doubts.open.len() + it.doubts.ended.len())
         );
-        println!("  packets in the first hour {}", pools[0].traffic.packets);
+        println!("  packets in the first run {}", pools[0].traffic.packets);
         if witnesses {
             let times: Result<Vec<_>, _> = pools.iter_mut().map(scenarios::wrong_doubts).collect();
             show_times("doubted on purpose: back after", times?.concat());
@@ -106,14 +109,14 @@ fn properties_and_costs(small: bool) -> ExitCode {
         "property", "runs", "mean", "greatest", "bound", "deaths", "refuted"
     );
     for (property, runs) in properties::ALL.into_iter().zip([2_000, 2_000, 500]) {
-        let runs = if small { runs / 100 } else { runs };
+        let runs = if small { 1 } else { runs };
         let seeds = seed.map_or(0..runs, |seed| seed..seed + 1);
         failed |= !try_property(property, seeds);
     }
     if seed.is_none() {
         let results = [
-            storm(if small { 100 } else { 1_000 }),
-            cost(if small { 50 } else { 200 }),
+            storm(if small { 30 } else { 1_000 }),
+            cost(if small { 20 } else { 200 }),
         ];
         for wrong in results.into_iter().filter_map(Result::err) {
             println!("failed: {wrong}");
@@ -133,7 +136,7 @@ fn try_property((name, property): Property, seeds: std::ops::Range<u64>) -> bool
             Ok(run) => run,
             Err(wrong) => {
                 println!("failed: {name}: {wrong}");
-                println!("repeat with: cargo bench --bench membership -- {seed}");
+                println!("repeat with: cargo run -p herald-gossip-sim -- {seed}");
                 return false;
             }
         };

@@ -1,24 +1,15 @@
-//! Pools of membership protocols on a simulated network: what must hold whatever it does. More of
-//! the same, and larger, in `benches/membership.rs`.
-
-#[allow(dead_code, reason = "the bench uses more of it")]
-#[path = "../benches/membership/network.rs"]
-mod network;
-#[allow(dead_code, reason = "the bench shows more of a run")]
-#[path = "../benches/membership/properties.rs"]
-mod properties;
-#[allow(dead_code, reason = "the bench shows more of a run")]
-#[path = "../benches/membership/scenarios.rs"]
-mod scenarios;
+//! The properties and scenarios, at sizes that a debug build has time for.
 
 use std::time::Duration;
+
+use crate::{properties, scenarios};
 
 /// Tries a property with as many seeds as a debug build has time for.
 fn holds(number: usize, seeds: u64) {
     let (name, property) = properties::ALL[number];
     for seed in 0..seeds {
         if let Err(wrong) = property(seed) {
-            panic!("{name}: {wrong}\nrepeat with: cargo bench --bench membership -- {seed}");
+            panic!("{name}: {wrong}\nrepeat with: cargo run -p herald-gossip-sim -- {seed}");
         }
     }
 }
