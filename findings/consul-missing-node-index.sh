@@ -11,7 +11,7 @@ set -euo pipefail
 
 directory=$(mktemp -d)
 trap 'kill "${agent:-}" 2>/dev/null; wait; rm -rf "$directory"' EXIT
-consul=$("$(dirname "$0")/../benches/peers/fetch-consul" "$directory" 2>"$directory/fetch.log") ||
+consul=$("$(dirname "$0")/../.ci/fetch-consul" "$directory" 2>"$directory/fetch.log") ||
     { cat "$directory/fetch.log"; exit 1; }
 "$consul" version | sed -n 1p | grep 'v1\.8\.7'
 "$consul" agent -dev -bind 127.0.87.1 -client 127.0.87.1 >"$directory/agent.log" 2>&1 &

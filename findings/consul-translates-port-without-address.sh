@@ -13,7 +13,7 @@ set -euo pipefail
 directory=$(mktemp -d)
 agents=()
 trap 'kill "${agents[@]}" 2>/dev/null; wait; rm -rf "$directory"' EXIT
-consul=$("$(dirname "$0")/../benches/peers/fetch-consul" "$directory" 2>"$directory/fetch.log") ||
+consul=$("$(dirname "$0")/../.ci/fetch-consul" "$directory" 2>"$directory/fetch.log") ||
     { cat "$directory/fetch.log"; exit 1; }
 "$consul" version | sed -n 1p | grep 'v1\.8\.7'
 for number in 1 2; do
