@@ -1,9 +1,8 @@
 //! The catalog: applying and publishing changes, lookups as a DNS worker makes them, and memory.
 //!
-//! `HERALD_BENCH_SMOKE=1` makes everything small and quick; `HERALD_BENCH_INSTANCES` sets the size
-//! of the catalog whose memory is measured (1,000,000).
+//! `HERALD_BENCH_INSTANCES` sets the size of the catalog whose memory is measured (1,000,000).
 
-#![expect(clippy::print_stdout, reason = "benches print their figures")]
+#![expect(clippy::print_stdout, reason = "benches print their results")]
 
 mod support;
 
@@ -15,10 +14,10 @@ use std::time::Duration;
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput};
 use herald::clock;
 use herald::store::catalog::index::{ServiceView, Slot};
-use herald::store::{Reader, State, Writer, open_server, snapshot};
+use herald::store::{State, open_server, snapshot};
 use herald::types::Status;
 
-use support::Spread;
+use support::{Spread, filled, size};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -27,7 +26,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 const WRITES_PER_SECOND: u32 = 10_000;
 
 fn main() {
-    let mut criterion = support::criterion();
+    let mut criterion = Criterion::default().configure_from_args();
     memory();
     check_change(&mut criterion);
     register(&mut criterion);
@@ -37,31 +36,21 @@ fn main() {
     criterion.final_summary();
 }
 
-fn filled(nodes: usize, services: usize, instances_per_service: usize) -> (Writer, Reader) {
-    let (mut writer, reader) = open_server();
-    support::fill(&mut writer, nodes, services, instances_per_service);
-    (writer, reader)
-}
-
 /// Resident memory for each instance: 100 instances per service and per node.
 fn memory() {
-    let smoke = if support::is_smoke() {
-        20_000
-    } else {
-        1_000_000
-    };
-    let asked = std::env::var("HERALD_BENCH_INSTANCES").ok();
-    let instances = asked.and_then(|text| text.parse().ok()).unwrap_or(smoke);
+    let requested = std::env::var("HERALD_BENCH_INSTANCES").ok();
+    let requested = requested.and_then(|text| text.parse().ok());
+    let instances = requested.unwrap_or(size(1_000_000, 2_000));
     let hundredth = instances / 100;
     let (before, start) = (support::resident(), clock::monotonic());
     let (writer, reader) = filled(hundredth, hundredth, 100);
     let took = start.elapsed();
-    let octets = support::resident().saturating_sub(before);
+    let bytes = support::resident().saturating_sub(before);
     println!(
-        "catalog/memory: {} octets per instance at {instances} instances \
+        "catalog/memory: {} bytes per instance at {instances} instances \
          ({} MiB; filled in {took:.2?}, {:.2?} per instance)",
-        octets / instances,
-        octets >> 20,
+        bytes / instances,
+        bytes >> 20,
         took / u32::try_from(instances).unwrap_or(u32::MAX),
     );
     snapshot(&reader.state(), instances);
@@ -70,12 +59,12 @@ fn memory() {
 
 /// Time to write a snapshot, to read it, and to install it in an empty catalog.
 fn snapshot(state: &State, instances: usize) {
-    let mut octets = Vec::new();
+    let mut bytes = Vec::new();
     let start = clock::monotonic();
-    snapshot::write(state, &mut octets).expect("memory takes all");
+    snapshot::write(state, &mut bytes).expect("memory takes all");
     let written = start.elapsed();
     let start = clock::monotonic();
-    let restored = snapshot::read(&mut &octets[..]).expect("was just written");
+    let restored = snapshot::read(&mut &bytes[..]).expect("was just written");
     let read = start.elapsed();
     let (mut writer, reader) = open_server();
     let start = clock::monotonic();
@@ -84,9 +73,9 @@ fn snapshot(state: &State, instances: usize) {
     let start = clock::monotonic();
     assert_eq!(reader.state().digest(), state.digest());
     println!(
-        "catalog/snapshot: {} octets per instance at {instances} instances; written in \
+        "catalog/snapshot: {} bytes per instance at {instances} instances; written in \
          {written:.2?}, read in {read:.2?}, installed in {installed:.2?}; digest in {:.2?}",
-        octets.len() / instances,
+        bytes.len() / instances,
         start.elapsed() / 2,
     );
 }
@@ -95,7 +84,7 @@ fn snapshot(state: &State, instances: usize) {
 /// nodes run an instance of the big service each, ten of them one of the small service too.
 fn check_change(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("catalog/apply/check_change");
-    let nodes = 10_000;
+    let nodes = size(10_000, 1_000);
     let (mut writer, _reader) = filled(nodes, 1, nodes);
     let small = (0..10).map(|node| support::register(node, 1, nodes + node, Status::Passing));
     support::apply(&mut writer, small);
@@ -127,7 +116,7 @@ fn status(failing: bool) -> Status {
 
 /// New instances with a check each, in a catalog of 100,000.
 fn register(criterion: &mut Criterion) {
-    let services = if support::is_smoke() { 100 } else { 1_000 };
+    let services = size(1_000, 10);
     let (mut writer, _reader) = filled(services, services, 100);
     let mut number = services * 100;
     let mut next = || {
@@ -216,11 +205,7 @@ fn lookup_hot(criterion: &mut Criterion) {
 /// Random names and instances of catalogs of growing size: as a worker that has met all names, and
 /// as one that has met none.
 fn lookup_uniform(criterion: &mut Criterion) {
-    let sizes: &[usize] = if support::is_smoke() {
-        &[1_000, 10_000]
-    } else {
-        &[1_000, 10_000, 100_000, 1_000_000]
-    };
+    let sizes: &[usize] = size(&[1_000, 10_000, 100_000, 1_000_000], &[1_000]);
     let mut group = criterion.benchmark_group("catalog/lookup/uniform");
     for &instances in sizes {
         let services = instances / 100;

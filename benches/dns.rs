@@ -1,41 +1,35 @@
-//! Building answers: octets in, octets out, no socket.
-//!
-//! `HERALD_BENCH_SMOKE=1` makes everything small and quick.
+//! Building answers: bytes in, bytes out, no socket.
 
 mod support;
 
 use std::hint::black_box;
 use std::net::SocketAddr;
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
 use criterion::{BenchmarkId, Criterion, Throughput};
 use herald::clock;
-use herald::dns::{
-    Freshness, Handler, Options, ReceivedQuery, Reply, Responder, Settings, Sources, Transport,
-};
-use herald::store::{Reader, Writer, open_server};
+use herald::dns::{Handler, Options, ReceivedQuery, Reply, Responder, Transport};
+use herald::store::{Reader, Writer};
 use herald::types::Status;
 
-use support::Spread;
+use support::{Spread, filled, size};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Writes per second beside the lookups in a whole catalog.
 const WRITES_PER_SECOND: u32 = 10_000;
-/// Octets of the buffer that the engine hands over.
-const BUFFER_OCTETS: usize = 65_535;
+/// Bytes of the buffer that the engine hands over.
+const BUFFER_BYTES: usize = 65_535;
 /// Instances of each service of a whole catalog.
 const INSTANCES: usize = 10;
 /// Queries prepared for uniformly random names.
 const QUERIES: usize = 1 << 16;
 
 fn main() {
-    let mut criterion = support::criterion();
+    let mut criterion = Criterion::default().configure_from_args();
     single(&mut criterion);
     growth(&mut criterion);
     whole_catalog(&mut criterion);
@@ -53,18 +47,9 @@ impl Asker {
         let datacenter = "dc1".parse().expect("a label is a datacenter");
         let mut options = Options::new(datacenter, support::node_name(0));
         change(&mut options);
-        let settings = Settings::new(options).expect("the defaults are sound");
-        let sources = Sources {
-            datacenters: herald::dns::Datacenters::default(),
-            catalog,
-            settings: Arc::new(ArcSwap::from_pointee(settings)),
-            freshness: Arc::new(Freshness::fresh()),
-            unencodable: prometheus_client::metrics::counter::Counter::default(),
-            reminders: None,
-        };
         Self {
-            responder: Responder::new(sources),
-            buffer: vec![0; BUFFER_OCTETS],
+            responder: Responder::new(support::dns_sources(catalog, options)),
+            buffer: vec![0; BUFFER_BYTES],
         }
     }
 
@@ -74,7 +59,7 @@ impl Asker {
             transport: Transport::Udp,
             source: SocketAddr::from(([127, 0, 0, 1], 5353)),
         };
-        self.buffer[..query.length].copy_from_slice(&query.octets[..query.length]);
+        self.buffer[..query.length].copy_from_slice(&query.bytes[..query.length]);
         match self.responder.handle(&received, &mut self.buffer) {
             Reply::Send(length) => length,
             other => panic!("{other:?}"),
@@ -91,27 +76,27 @@ impl Asker {
 /// A query in place.
 #[derive(Clone, Copy)]
 struct Query {
-    octets: [u8; 64],
+    bytes: [u8; 64],
     length: usize,
 }
 
 impl Query {
     fn new(name: &str, qtype: u8, edns: Option<u16>) -> Self {
-        let mut octets = b"\x12\x34\x01\0\0\x01\0\0\0\0\0\0".to_vec();
+        let mut bytes = b"\x12\x34\x01\0\0\x01\0\0\0\0\0\0".to_vec();
         for label in name.split('.') {
-            octets.push(u8::try_from(label.len()).expect("labels are short"));
-            octets.extend(label.as_bytes());
+            bytes.push(u8::try_from(label.len()).expect("labels are short"));
+            bytes.extend(label.as_bytes());
         }
-        octets.extend([0, 0, qtype, 0, 1]);
+        bytes.extend([0, 0, qtype, 0, 1]);
         if let Some(size) = edns {
-            octets[11] = 1;
+            bytes[11] = 1;
             let [high, low] = size.to_be_bytes();
-            octets.extend([0, 0, 41, high, low, 0, 0, 0, 0, 0, 0]);
+            bytes.extend([0, 0, 41, high, low, 0, 0, 0, 0, 0, 0]);
         }
-        let length = octets.len();
-        octets.resize(64, 0);
+        let length = bytes.len();
+        bytes.resize(64, 0);
         Self {
-            octets: octets.try_into().expect("names are short"),
+            bytes: bytes.try_into().expect("names are short"),
             length,
         }
     }
@@ -119,12 +104,6 @@ impl Query {
 
 const A: u8 = 1;
 const SRV: u8 = 33;
-
-fn filled(nodes: usize, services: usize, instances_per_service: usize) -> (Writer, Reader) {
-    let (mut writer, reader) = open_server();
-    support::fill(&mut writer, nodes, services, instances_per_service);
-    (writer, reader)
-}
 
 fn no_metadata(options: &mut Options) {
     options.enable_additional_node_meta_txt = false;
@@ -222,12 +201,8 @@ fn growth(criterion: &mut Criterion) {
 /// One name, or uniformly random ones, in catalogs of up to a million instances, while another
 /// thread writes.
 fn whole_catalog(criterion: &mut Criterion) {
-    let sizes: &[(&str, usize)] = if support::is_smoke() {
-        &[("1k", 1000), ("100k", 100_000)]
-    } else {
-        &[("1k", 1000), ("100k", 100_000), ("1M", 1_000_000)]
-    };
-    for (label, instances) in sizes {
+    let sizes = [("1k", 1000), ("100k", 100_000), ("1M", 1_000_000)];
+    for (label, instances) in &sizes[..size(3, 1)] {
         let (services, nodes) = (instances / INSTANCES, instances / 100);
         let query = |service| Query::new(&format!("service-{service}.service.consul"), A, None);
         let hot = query(services / 2);
@@ -256,7 +231,7 @@ fn whole_catalog(criterion: &mut Criterion) {
             };
             bench("hot", &[hot]);
             let mut spread = Spread::new();
-            let names = (0..QUERIES).map(|_| query(spread.below(services)));
+            let names = (0..size(QUERIES, 100)).map(|_| query(spread.below(services)));
             bench("uniform", &names.collect::<Vec<_>>());
         });
     }

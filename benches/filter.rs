@@ -1,6 +1,4 @@
 //! Filters: what one costs for each row of `health/service`, and what reading one costs.
-//!
-//! `HERALD_BENCH_SMOKE=1` makes everything small and quick.
 
 mod support;
 
@@ -9,7 +7,7 @@ use std::sync::Arc;
 
 use criterion::{Criterion, Throughput};
 use herald::filter::{Filter, HealthRow, RowKind};
-use herald::store::{State, open_server};
+use herald::store::State;
 use herald::types::Datacenter;
 
 #[global_allocator]
@@ -29,7 +27,7 @@ const FILTERS: [(&str, &str); 6] = [
 ];
 
 fn main() {
-    let mut criterion = support::criterion();
+    let mut criterion = Criterion::default().configure_from_args();
     rows(&mut criterion);
     read(&mut criterion);
     criterion.final_summary();
@@ -37,8 +35,7 @@ fn main() {
 
 /// Time for all rows of a service; throughput counts rows.
 fn rows(criterion: &mut Criterion) {
-    let (mut writer, reader) = open_server();
-    support::fill(&mut writer, ROWS, 1, ROWS);
+    let (_writer, reader) = support::filled(ROWS, 1, ROWS);
     let state = reader.state();
     let datacenter: Datacenter = "dc1".parse().expect("a label is a datacenter");
     let mut group = criterion.benchmark_group("filter/rows");

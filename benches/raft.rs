@@ -1,63 +1,84 @@
-//! The log: appends per second on disk and in memory, how large its file gets, and how long it
-//! takes to open.
+//! The Raft log: appends per second on disk and in memory, the size of its file, and the time to
+//! open it.
 //!
-//! On disk an append counts once it is synced; the file system and what a sync takes there are
-//! printed, and a file system in memory is refused. `HERALD_BENCH_DIRECTORY` says where (default:
-//! below `target`), `HERALD_BENCH_SMOKE=1` makes everything small and quick.
+//! On disk an append counts once it is synced. `HERALD_BENCH_DIRECTORY` chooses the disk.
 
-#![expect(clippy::print_stdout, reason = "benches print their figures")]
+#![expect(clippy::print_stdout, reason = "benches print their results")]
 
-#[path = "support/disk.rs"]
-mod disk;
-#[path = "support/log_load.rs"]
-mod log_load;
 mod support;
 
+use std::collections::VecDeque;
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use anyhow::Result;
+use bytes::Bytes;
 use criterion::{BenchmarkId, Criterion, Throughput};
-use disk::Place;
+use herald::clock::monotonic;
+use herald::raft::LogStore;
+use herald::raft::types::{Proposal, ServerId, Types};
 use herald::task::Tasks;
-use log_load::Load;
+use openraft::EntryPayload;
+use openraft::alias::{EntryOf, LogIdOf};
+use openraft::impls::leader_id_adv::LeaderId;
+use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
+use openraft::type_config::TypeConfigExt;
 use tokio::runtime::Runtime;
+
+use support::disk::Scratch;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Octets of a command: about a registration with one check.
-const OCTETS: usize = 300;
+/// The size of a command: about that of a registration with one check.
+const COMMAND_BYTES: usize = 300;
+const FILE: &str = "log.redb";
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn main() {
-    let place = Place::new("raft");
-    println!("{}", place.describe());
-    let runtime = Runtime::new().expect("the system has threads");
-    let mut criterion = support::criterion();
-    appends(&mut criterion, &runtime, &place);
-    growth(&runtime, &place);
-    criterion.final_summary();
+/// The entries to append.
+#[derive(Clone, Copy)]
+struct Load {
+    /// One append each.
+    entries: u64,
+    /// The most appends that are not acknowledged yet.
+    in_flight: usize,
+    /// Older entries than this many are purged along the way.
+    retained: u64,
 }
 
-fn appends(criterion: &mut Criterion, runtime: &Runtime, place: &Place) {
+fn main() -> Result<()> {
+    let scratch = Scratch::new(std::env::var_os("HERALD_BENCH_DIRECTORY").map(Into::into))?;
+    println!("{}", scratch.describe()?);
+    let runtime = Runtime::new()?;
+    let mut criterion = Criterion::default().configure_from_args();
+    appends(&mut criterion, &runtime, &scratch);
+    runtime.block_on(growth(&scratch))?;
+    criterion.final_summary();
+    Ok(())
+}
+
+fn appends(criterion: &mut Criterion, runtime: &Runtime, scratch: &Scratch) {
     for (name, on_disk) in [("disk", true), ("memory", false)] {
         let mut group = criterion.benchmark_group(format!("raft/append/{name}"));
         group.sample_size(10);
         for (in_flight, entries) in [(1, 100), (64, 5_000), (512, 20_000)] {
             let load = Load {
-                entries,
+                entries: support::size(entries, entries / 10),
                 in_flight,
-                octets: OCTETS,
-                kept: u64::MAX,
+                retained: u64::MAX,
             };
-            group.throughput(Throughput::Elements(entries));
+            let run = |_| {
+                let directory = on_disk.then(|| scratch.new_path());
+                let elapsed = runtime.block_on(append(directory.as_deref(), None, load))?;
+                directory.map(fs::remove_dir_all).transpose()?;
+                anyhow::Ok(elapsed)
+            };
+            group.throughput(Throughput::Elements(load.entries));
             group.bench_function(BenchmarkId::from_parameter(in_flight), |bencher| {
                 bencher.iter_custom(|rounds| {
-                    let rounds = (0..rounds).map(|_| {
-                        let directory = on_disk.then(|| place.fresh());
-                        runtime.block_on(run(directory.as_deref(), None, load))
-                    });
-                    rounds.sum()
+                    let total: Result<_> = (0..rounds).map(run).sum();
+                    total.expect("the disk works")
                 });
             });
         }
@@ -65,45 +86,82 @@ fn appends(criterion: &mut Criterion, runtime: &Runtime, place: &Place) {
     }
 }
 
-/// A rolling load: what the file takes, and how long it takes to open after an end and a kill.
-fn growth(runtime: &Runtime, place: &Place) {
-    let entries = if support::is_smoke() {
-        20_000
-    } else {
-        1_000_000
-    };
+/// Measures the file under a rolling load, and the time to open it after a shutdown and a kill.
+async fn growth(scratch: &Scratch) -> Result<()> {
+    let entries = support::size(1_000_000, 5_000);
+    let retained = entries / 10;
     let load = Load {
         entries,
         in_flight: 512,
-        octets: OCTETS,
-        kept: entries / 10,
+        retained,
     };
-    let (directory, image) = (place.fresh(), place.fresh());
-    let took = runtime.block_on(run(Some(&directory), Some(&image), load));
-    let mebibytes = |directory: &Path| {
-        let file = fs::metadata(directory.join("log.redb")).expect("the log is there");
-        file.len() >> 20
-    };
+    let (directory, crash_image) = (scratch.new_path(), scratch.new_path());
+    let elapsed = append(Some(&directory), Some(&crash_image), load).await?;
     println!(
-        "raft/growth: {entries} entries of {OCTETS} octets, {} kept, in {took:?}: {} MiB",
-        load.kept,
-        mebibytes(&directory)
+        "raft/growth: {entries} entries of {COMMAND_BYTES} bytes, {retained} retained, in \
+         {elapsed:?}: {} MiB",
+        fs::metadata(directory.join(FILE))?.len() >> 20
     );
-    for (end, directory) in [("an end", &directory), ("a kill", &image)] {
-        let tasks = Tasks::new();
-        let opened = runtime.block_on(log_load::open(directory, &tasks));
-        let (entries, took) = opened.expect("the log opens");
-        println!("raft/open: {entries} entries after {end} in {took:?}");
+    for (event, directory) in [("a shutdown", &directory), ("a kill", &crash_image)] {
+        let (tasks, start) = (Tasks::new(), monotonic());
+        let mut log = LogStore::open(Some(directory), &tasks)?;
+        let elapsed = start.elapsed();
+        let entries = log.try_get_log_entries(..).await?.len();
+        println!("raft/open: {entries} entries after {event} in {elapsed:?}");
+        drop(log);
+        tasks.stop(CLOSE_TIMEOUT).await;
     }
+    Ok(())
 }
 
-async fn run(directory: Option<&Path>, image: Option<&Path>, load: Load) -> Duration {
+/// Appends to a new log in `directory`, or in memory, and returns the time until everything was
+/// acknowledged. Copies the file to `crash_image` while it is still open, as a kill would leave it.
+async fn append(
+    directory: Option<&Path>,
+    crash_image: Option<&Path>,
+    load: Load,
+) -> Result<Duration> {
     let tasks = Tasks::new();
-    let took = log_load::run(directory, image, load, &tasks).await;
-    if image.is_none()
-        && let Some(directory) = directory
-    {
-        fs::remove_dir_all(directory).expect("nobody has the log any more");
+    let mut log = LogStore::open(directory, &tasks)?;
+    let command = Bytes::from(vec![7; COMMAND_BYTES]);
+    let (mut in_flight, start) = (VecDeque::new(), monotonic());
+    for index in 0..load.entries {
+        let (log_id, payload) = (
+            log_id(index),
+            EntryPayload::Normal(Proposal(command.clone())),
+        );
+        let (sender, flushed) = Types::oneshot();
+        log.append(
+            [EntryOf::<Types> { log_id, payload }],
+            IOFlushed::signal(sender),
+        )
+        .await?;
+        in_flight.push_back(flushed);
+        if in_flight.len() >= load.in_flight
+            && let Some(oldest) = in_flight.pop_front()
+        {
+            oldest.await??;
+        }
+        if let Some(purged) = index.checked_sub(load.retained)
+            && purged % 1_000 == 0
+        {
+            log.purge(self::log_id(purged)).await?;
+        }
     }
-    took.expect("the disk holds")
+    for flushed in in_flight {
+        flushed.await??;
+    }
+    let elapsed = start.elapsed();
+    if let Some((directory, image)) = directory.zip(crash_image) {
+        fs::create_dir_all(image)?;
+        fs::copy(directory.join(FILE), image.join(FILE))?;
+    }
+    drop(log);
+    tasks.stop(CLOSE_TIMEOUT).await;
+    Ok(elapsed)
+}
+
+fn log_id(index: u64) -> LogIdOf<Types> {
+    let (term, node_id) = (1, ServerId(1));
+    LogIdOf::<Types>::new(LeaderId { term, node_id }, index)
 }

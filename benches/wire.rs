@@ -1,8 +1,4 @@
 //! The wire of gossip: what messages, packets and streams cost to read and to write.
-//!
-//! `HERALD_BENCH_SMOKE=1` makes everything small and quick.
-
-mod support;
 
 use std::hint::black_box;
 use std::sync::Arc;
@@ -29,7 +25,7 @@ const META: &[u8] = b"\xff\x84\xa4role\xa4node\xa2dc\xa3dc1\xa2id\
     \xda\x00$11111111-2222-3333-4444-555555555555\xa5build\xa61.8.7:";
 
 fn main() {
-    let mut criterion = support::criterion();
+    let mut criterion = Criterion::default().configure_from_args();
     messages(&mut criterion);
     packets(&mut criterion);
     push_pulls(&mut criterion);
@@ -80,18 +76,18 @@ fn compound() -> Vec<u8> {
     out
 }
 
-/// Time for one message; throughput counts its octets.
+/// Time for one message; throughput counts its bytes.
 fn messages(criterion: &mut Criterion) {
     for (name, message) in [("ping", ping()), ("ack", ack())] {
-        let octets = encode(&message);
+        let bytes = encode(&message);
         let mut group = criterion.benchmark_group("wire/decode");
-        group.throughput(Throughput::Bytes(octets.len() as u64));
+        group.throughput(Throughput::Bytes(bytes.len() as u64));
         group.bench_function(name, |bencher| {
-            bencher.iter(|| Message::decode(black_box(&octets)).map(black_box).is_ok());
+            bencher.iter(|| Message::decode(black_box(&bytes)).map(black_box).is_ok());
         });
         group.finish();
         let mut group = criterion.benchmark_group("wire/encode");
-        group.throughput(Throughput::Bytes(octets.len() as u64));
+        group.throughput(Throughput::Bytes(bytes.len() as u64));
         let mut out = Vec::new();
         group.bench_function(name, |bencher| {
             bencher.iter(|| {
@@ -113,11 +109,11 @@ fn settings(compress: bool) -> Settings {
 }
 
 fn keyring() -> Arc<Keyring> {
-    let key = Key::new(&[7; 32]).expect("a key has 32 octets");
+    let key = Key::new(&[7; 32]).expect("a key has 32 bytes");
     Arc::new(Keyring::new(key))
 }
 
-/// Time to wrap and unwrap one packet; throughput counts the octets of its content.
+/// Time to wrap and unwrap one packet; throughput counts the bytes of its content.
 fn packets(criterion: &mut Criterion) {
     for (name, payload, compress, keyed) in [
         ("ping", encode(&ping()), true, false),
@@ -129,15 +125,15 @@ fn packets(criterion: &mut Criterion) {
         let pool = Arc::new(ArcSwapOption::new(keyed.then(keyring)));
         let mut codec = Codec::new(settings(compress), pool);
         let mut datagram = Vec::new();
-        let octets = Throughput::Bytes(payload.len() as u64);
+        let bytes = Throughput::Bytes(payload.len() as u64);
         let mut group = criterion.benchmark_group("wire/seal");
-        group.throughput(octets.clone());
+        group.throughput(bytes.clone());
         group.bench_function(name, |bencher| {
             bencher.iter(|| codec.seal(black_box(&payload), true, &mut datagram));
         });
         group.finish();
         let mut group = criterion.benchmark_group("wire/open");
-        group.throughput(octets);
+        group.throughput(bytes);
         group.bench_function(name, |bencher| {
             bencher.iter(|| {
                 let mut messages = 0;

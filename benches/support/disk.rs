@@ -1,86 +1,67 @@
-//! A place on a disk for what a bench writes: which file system it is, and what a sync takes there.
+//! A directory on a real disk, for benches whose results depend on the cost of a sync.
 
-#![allow(dead_code, reason = "each bench uses a part of it")]
-
-use std::fs::{self, File};
+use std::cell::Cell;
+use std::fs::File;
 use std::io::Write;
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::path::PathBuf;
 
-use herald::clock;
+use anyhow::{Result, ensure};
+use herald::clock::monotonic;
+use herald_testkit::Directory;
 use nix::sys::statfs::{
     BTRFS_SUPER_MAGIC, EXT4_SUPER_MAGIC, OVERLAYFS_SUPER_MAGIC, TMPFS_MAGIC, XFS_SUPER_MAGIC,
     statfs,
 };
 
-/// A directory of this run, gone with this: below `HERALD_BENCH_DIRECTORY`, or below `target`.
-pub(crate) struct Place {
-    directory: PathBuf,
-    count: AtomicU64,
+/// A temporary directory that hands out unused paths.
+pub(crate) struct Scratch {
+    directory: Directory,
+    paths_used: Cell<usize>,
 }
 
-impl Place {
-    /// Makes the directory.
-    ///
-    /// # Panics
-    /// It cannot be made, or is in memory, where a sync costs nothing.
-    pub(crate) fn new(bench: &str) -> Self {
-        let asked = std::env::var_os("HERALD_BENCH_DIRECTORY").map(PathBuf::from);
-        let default = || Path::new(env!("CARGO_MANIFEST_DIR")).join("target");
-        let directory = asked.unwrap_or_else(default);
-        let directory = directory.join(format!("bench-{bench}-{}", std::process::id()));
-        fs::create_dir_all(&directory).expect("the directory can be made");
-        let count = AtomicU64::new(0);
-        let place = Self { directory, count };
-        assert!(
-            place.file_system().is_some(),
-            "{} is in memory: it does not count",
-            place.directory.display()
+impl Scratch {
+    /// Creates the directory in `parent`, by default below the target directory. Refuses a file
+    /// system in memory, where a sync costs nothing.
+    pub(crate) fn new(parent: Option<PathBuf>) -> Result<Self> {
+        let parent = parent.unwrap_or_else(|| env!("CARGO_TARGET_TMPDIR").into());
+        let directory = Directory::new_in(&std::path::absolute(&parent)?);
+        let is_on_disk = statfs(&directory.0)?.filesystem_type() != TMPFS_MAGIC;
+        ensure!(
+            is_on_disk,
+            "{} is in memory, not on a disk",
+            parent.display()
         );
-        place
+        Ok(Self {
+            directory,
+            paths_used: Cell::new(0),
+        })
     }
 
-    /// A path below it that nothing has yet.
-    pub(crate) fn fresh(&self) -> PathBuf {
-        let count = self.count.fetch_add(1, Ordering::Relaxed);
-        self.directory.join(count.to_string())
+    pub(crate) fn new_path(&self) -> PathBuf {
+        let number = self.paths_used.replace(self.paths_used.get() + 1);
+        self.directory.0.join(number.to_string())
     }
 
-    /// Which file system this is, and what a sync takes.
-    pub(crate) fn describe(&self) -> String {
-        let name = self.file_system().unwrap_or_default();
-        let mut file = File::create(self.directory.join("sync")).expect("the disk has room");
-        let mut syncs: Vec<Duration> = (0..200)
-            .map(|_| {
-                let start = clock::monotonic();
-                file.write_all(&[7; 4_096]).expect("the disk has room");
-                file.sync_data().expect("the disk holds");
-                start.elapsed()
-            })
-            .collect();
-        syncs.sort_unstable();
-        let micros = syncs[100].as_micros();
-        format!("file system {name}, a sync of 4 KiB takes {micros} µs")
-    }
-
-    /// Its name; none if it is in memory.
-    fn file_system(&self) -> Option<String> {
-        let found = statfs(&self.directory).expect("the directory is there");
-        match found.filesystem_type() {
-            TMPFS_MAGIC => None,
-            EXT4_SUPER_MAGIC => Some("ext4".to_owned()),
-            XFS_SUPER_MAGIC => Some("xfs".to_owned()),
-            BTRFS_SUPER_MAGIC => Some("btrfs".to_owned()),
-            OVERLAYFS_SUPER_MAGIC => Some("overlayfs".to_owned()),
-            other => Some(format!("{other:?}")),
+    /// Names the file system, and measures the median time of a sync.
+    pub(crate) fn describe(&self) -> Result<String> {
+        let name = match statfs(&self.directory.0)?.filesystem_type() {
+            EXT4_SUPER_MAGIC => "ext4".to_owned(),
+            XFS_SUPER_MAGIC => "xfs".to_owned(),
+            BTRFS_SUPER_MAGIC => "btrfs".to_owned(),
+            OVERLAYFS_SUPER_MAGIC => "overlayfs".to_owned(),
+            other => format!("{other:?}"),
+        };
+        let (mut file, mut syncs) = (File::create(self.new_path())?, Vec::new());
+        for _ in 0..51 {
+            let start = monotonic();
+            file.write_all(&[7; 4_096])?;
+            file.sync_data()?;
+            syncs.push(start.elapsed());
         }
-    }
-}
-
-impl Drop for Place {
-    fn drop(&mut self) {
-        // What is left is only space.
-        drop(fs::remove_dir_all(&self.directory));
+        syncs.sort_unstable();
+        let median = syncs[syncs.len() / 2];
+        Ok(format!(
+            "file system {name}, a sync of 4 KiB takes {median:.0?}"
+        ))
     }
 }

@@ -1,37 +1,54 @@
-//! What benches share: a catalog of any size, and figures about the process.
+//! What benches share: a catalog of any size, and a directory on a disk.
 
 #![allow(dead_code, reason = "each bench uses a part of it")]
+
+pub(crate) mod disk;
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
-use std::time::Duration;
 
-use criterion::Criterion;
+use arc_swap::ArcSwap;
+use herald::dns::{Datacenters, Freshness, Options, Settings, Sources};
 use herald::store::catalog::{Operation, Registration};
-use herald::store::{Command, Writer};
+use herald::store::{Command, Reader, Writer, open_server};
 use herald::types::{
     Address, Check, CheckType, Index, Meta, Node, NodeName, Service, ServiceName, Status, Weights,
 };
+use prometheus_client::metrics::counter::Counter;
 
 /// Commands that are applied together while filling.
 const BATCH: usize = 512;
 
-/// Whether only a short run was asked for, to see that everything works.
-pub(crate) fn is_smoke() -> bool {
-    std::env::var_os("HERALD_BENCH_SMOKE").is_some()
+/// Picks a size for a criterion bench: `test` if criterion only runs each bench once, which it does
+/// under `cargo test` and with `--test`.
+pub(crate) fn size<T>(full: T, test: T) -> T {
+    let has_flag = |flag| std::env::args_os().any(|argument| argument == flag);
+    if has_flag("--bench") && !has_flag("--test") {
+        full
+    } else {
+        test
+    }
 }
 
-/// As the command line says, small and quick for a smoke run.
-pub(crate) fn criterion() -> Criterion {
-    let mut criterion = Criterion::default();
-    if is_smoke() {
-        criterion = criterion
-            .sample_size(10)
-            .warm_up_time(Duration::from_millis(100))
-            .measurement_time(Duration::from_millis(200));
+/// What a DNS responder needs to answer from `catalog`.
+pub(crate) fn dns_sources(catalog: Reader, options: Options) -> Sources {
+    let settings = Settings::new(options).expect("the options are valid");
+    Sources {
+        datacenters: Datacenters::default(),
+        catalog,
+        settings: Arc::new(ArcSwap::from_pointee(settings)),
+        freshness: Arc::new(Freshness::fresh()),
+        unencodable: Counter::default(),
+        reminders: None,
     }
-    criterion.configure_from_args()
+}
+
+/// Opens a catalog and fills it as [`fill`] does.
+pub(crate) fn filled(nodes: usize, services: usize, instances: usize) -> (Writer, Reader) {
+    let (mut writer, reader) = open_server();
+    fill(&mut writer, nodes, services, instances);
+    (writer, reader)
 }
 
 /// Name of service `number`.
@@ -48,7 +65,7 @@ pub(crate) fn node_name(number: usize) -> NodeName {
 
 /// Fills an empty catalog: instance `i` of service `s` is on node
 /// `(s * instances_per_service + i) % nodes`, at an address and port of its own. Each has an id of
-/// 20 octets, one tag, one metadata pair, and one passing check with 40 octets of output.
+/// 20 bytes, one tag, one metadata pair, and one passing check with 40 bytes of output.
 pub(crate) fn fill(
     writer: &mut Writer,
     nodes: usize,
@@ -103,7 +120,7 @@ pub(crate) fn register_node(number: usize) -> Operation {
 pub(crate) fn register(node: usize, service: usize, number: usize, status: Status) -> Operation {
     let id = format!("instance-{number:011}");
     let service = Service {
-        id: id.parse().expect("20 octets are an id"),
+        id: id.parse().expect("20 bytes are an id"),
         name: service_name(service),
         tags: Arc::new(["production".into()]),
         address: Address::V4(address(11, number)),
@@ -118,6 +135,28 @@ pub(crate) fn register(node: usize, service: usize, number: usize, status: Statu
     registration(stored_node(node), true, Some(service), vec![check])
 }
 
+/// Registers one instance of `web` on the node `n1`, without tags, metadata or checks.
+pub(crate) fn register_web() -> Operation {
+    let node = Node {
+        name: "n1".parse().expect("a short label is a name"),
+        address: Address::from_text("10.0.0.1"),
+        ..stored_node(0)
+    };
+    let service = Service {
+        id: "web".parse().expect("a short label is an id"),
+        name: "web".parse().expect("a short label is a name"),
+        tags: Arc::default(),
+        address: Address::None,
+        port: 8080,
+        meta: Meta::default(),
+        weights: Weights::default(),
+        enable_tag_override: false,
+        tagged_addresses: None,
+        rest: None,
+    };
+    registration(node, false, Some(service), Vec::new())
+}
+
 /// Sets the status of the check of instance `number`.
 pub(crate) fn set_status(node: usize, number: usize, status: Status) -> Operation {
     registration(stored_node(node), true, None, vec![check(number, status)])
@@ -126,7 +165,7 @@ pub(crate) fn set_status(node: usize, number: usize, status: Status) -> Operatio
 /// Sets the status of a check of the node itself.
 pub(crate) fn set_node_status(node: usize, status: Status) -> Operation {
     let check = Check {
-        id: "node".parse().expect("4 octets are an id"),
+        id: "node".parse().expect("4 bytes are an id"),
         service_id: None,
         ..check(0, status)
     };
@@ -136,14 +175,12 @@ pub(crate) fn set_node_status(node: usize, status: Status) -> Operation {
 fn check(number: usize, status: Status) -> Check {
     let id = format!("instance-{number:011}");
     Check {
-        id: format!("service:{id}")
-            .parse()
-            .expect("28 octets are an id"),
+        id: format!("service:{id}").parse().expect("28 bytes are an id"),
         name: "Service check".into(),
         status,
         notes: "".into(),
         output: "TCP connect 10.123.123.123:20000: Success".into(),
-        service_id: Some(id.parse().expect("20 octets are an id")),
+        service_id: Some(id.parse().expect("20 bytes are an id")),
         check_type: CheckType::Tcp,
         definition: None,
         rest: None,
@@ -179,14 +216,10 @@ fn address(network: u8, number: usize) -> Ipv4Addr {
     Ipv4Addr::new(network, high, middle, low)
 }
 
-/// Memory of this process that is in RAM, in octets.
+/// Memory of this process that is in RAM, in bytes.
 pub(crate) fn resident() -> usize {
-    let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
-    let pages = statm
-        .split_whitespace()
-        .nth(1)
-        .and_then(|text| text.parse::<usize>().ok());
-    pages.unwrap_or(0) * 4_096
+    let status = herald_testkit::status(std::process::id()).expect("/proc is mounted");
+    usize::try_from(1_024 * status.vmrss.unwrap_or(0)).expect("memory is addressable")
 }
 
 /// Numbers below `bound`, evenly spread, from a fixed seed.

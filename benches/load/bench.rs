@@ -1,0 +1,186 @@
+//! What all measurements share: the programs to compare, cores, addresses and a directory.
+
+use std::cell::Cell;
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+use std::{env, fs};
+
+use anyhow::{Context, Result, ensure};
+
+use crate::daemon::output;
+use crate::support::disk::Scratch;
+
+/// The flags that every subcommand takes.
+#[derive(clap::Args)]
+#[group(id = "global")]
+#[command(next_help_heading = "Global options")]
+pub(crate) struct Options {
+    /// The herald binary to measure [default: $HERALD, or the one built with this program]
+    #[arg(long, global = true, value_name = "PATH")]
+    herald: Option<String>,
+    /// Another herald binary to measure beside it [default: $BEFORE]
+    #[arg(long, global = true, value_name = "PATH")]
+    before: Option<String>,
+    /// A Consul binary to measure beside it [default: $CONSUL]
+    #[arg(long, global = true, value_name = "PATH")]
+    consul: Option<String>,
+    /// Shrink all defaults to check in seconds that the measurement works; requires every peer
+    #[arg(long, global = true)]
+    smoke: bool,
+    /// Where servers store their data; must be on a disk [default: below the target directory]
+    #[arg(long, global = true, value_name = "PATH")]
+    directory: Option<PathBuf>,
+    /// The server's core, in measurements that pin it
+    #[arg(long, global = true, default_value_t = 1, value_name = "CORE")]
+    server_cpu: usize,
+    /// The load's core, in measurements that pin it
+    #[arg(long, global = true, default_value_t = 0, value_name = "CORE")]
+    load_cpu: usize,
+}
+
+/// Picks a default by whether this is a smoke run. Reads the command line itself, since clap needs
+/// the defaults before it parses.
+pub(crate) fn size<T>(full: T, smoke: T) -> T {
+    if env::args_os().any(|argument| argument == "--smoke") {
+        smoke
+    } else {
+        full
+    }
+}
+
+/// A binary that takes Consul's flags.
+#[derive(Clone)]
+pub(crate) struct Program {
+    /// Its column in tables.
+    pub(crate) name: &'static str,
+    pub(crate) path: String,
+    pub(crate) is_consul: bool,
+}
+
+/// The environment of one run.
+pub(crate) struct Bench {
+    pub(crate) herald: Program,
+    pub(crate) before: Option<Program>,
+    consul: Option<Program>,
+    pub(crate) smoke: bool,
+    pub(crate) server_cpu: usize,
+    pub(crate) load_cpu: usize,
+    scratch: Scratch,
+    addresses_used: Cell<u32>,
+}
+
+impl Bench {
+    pub(crate) fn new(options: Options) -> Result<Self> {
+        let program = |name, path: Option<String>, variable| -> Result<Option<Program>> {
+            // An empty flag overrides the variable, so that one run can leave a program out.
+            let path = path.or_else(|| env::var(variable).ok());
+            let Some(path) = path.filter(|path| !path.is_empty()) else {
+                return Ok(None);
+            };
+            Ok(Some(Program {
+                name,
+                path: locate(&path).with_context(|| format!("{name} is not at {path}"))?,
+                is_consul: variable == "CONSUL",
+            }))
+        };
+        let built = || Program {
+            name: "herald",
+            path: env!("CARGO_BIN_EXE_herald").to_owned(),
+            is_consul: false,
+        };
+        Ok(Self {
+            herald: program("herald", options.herald, "HERALD")?.unwrap_or_else(built),
+            before: program("before", options.before, "BEFORE")?,
+            consul: program("Consul", options.consul, "CONSUL")?,
+            smoke: options.smoke,
+            server_cpu: options.server_cpu,
+            load_cpu: options.load_cpu,
+            scratch: Scratch::new(options.directory)?,
+            addresses_used: Cell::new(0),
+        })
+    }
+
+    /// Consul, if it was given. A smoke run must not pass without it.
+    pub(crate) fn consul(&self) -> Result<Option<&Program>> {
+        ensure!(
+            self.consul.is_some() || !self.smoke,
+            "--smoke needs --consul or CONSUL; .ci/fetch-consul gets the binary"
+        );
+        Ok(self.consul.as_ref())
+    }
+
+    /// herald, and the earlier build if it was given.
+    pub(crate) fn builds(&self) -> Vec<&Program> {
+        [&self.herald].into_iter().chain(&self.before).collect()
+    }
+
+    /// The builds of herald, then Consul if it was given.
+    pub(crate) fn programs(&self) -> Result<Vec<&Program>> {
+        Ok(self.builds().into_iter().chain(self.consul()?).collect())
+    }
+
+    /// Returns an unused loopback address, on which a server can have its default ports.
+    pub(crate) fn new_address(&self) -> Ipv4Addr {
+        let number = self.addresses_used.replace(self.addresses_used.get() + 1);
+        // The process id keeps simultaneous runs apart.
+        let run = 40 + std::process::id() % 200;
+        Ipv4Addr::new(
+            127,
+            run as u8,
+            (number / 250) as u8,
+            (1 + number % 250) as u8,
+        )
+    }
+
+    /// Creates a directory that is removed at the end of the run.
+    pub(crate) fn new_directory(&self) -> Result<PathBuf> {
+        let directory = self.scratch.new_path();
+        fs::create_dir(&directory)?;
+        Ok(directory)
+    }
+
+    /// Pins this program, and the children that it starts from now on, to the load's core.
+    pub(crate) fn pin_load(&self) -> Result<()> {
+        let (server, load) = (self.server_cpu, self.load_cpu);
+        println!("\nServers run on core {server}, the load on core {load}.");
+        crate::daemon::pin(std::process::id(), load)
+    }
+
+    pub(crate) fn describe_machine(&self) -> Result<String> {
+        let cpus = fs::read_to_string("/proc/cpuinfo")?;
+        let model = cpus.lines().find(|line| line.starts_with("model name"));
+        let model = model.and_then(|line| line.split_once(": "));
+        let load = fs::read_to_string("/proc/loadavg")?;
+        let mut text = format!(
+            "Machine: {}, {} cores, Linux {}, load {}; {}.",
+            model.map_or("unknown CPU", |(_, name)| name),
+            std::thread::available_parallelism()?,
+            fs::read_to_string("/proc/sys/kernel/osrelease")?.trim(),
+            load.split(' ').next().unwrap_or_default(),
+            self.scratch.describe()?,
+        );
+        if let Some(consul) = &self.consul {
+            let version = output(&[&consul.path, "version"])?;
+            text.extend([" ", version.lines().next().unwrap_or_default(), "."]);
+        }
+        Ok(text)
+    }
+}
+
+/// Finds a program as a shell does, and returns its absolute path.
+pub(crate) fn locate(program: &str) -> Option<String> {
+    let found = if program.contains('/') {
+        Path::new(program).canonicalize().ok()
+    } else {
+        let directories = env::var_os("PATH")?;
+        let mut paths = env::split_paths(&directories).map(|directory| directory.join(program));
+        paths.find(|path| path.is_file())
+    };
+    found?.into_os_string().into_string().ok()
+}
+
+/// Fails early, with the cure, unless `program` is installed.
+pub(crate) fn require(program: &str, package: &str) -> Result<()> {
+    let found = locate(program).map(drop);
+    found.with_context(|| format!("{program} is missing: apt-get install {package}"))
+}

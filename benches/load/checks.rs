@@ -1,0 +1,201 @@
+//! The CPU and memory of an agent that runs many HTTP checks, and how late it starts them.
+//!
+//! The checked server runs in this process and records when each request arrives. The runs of one
+//! check should be whole intervals apart, so a run's delay is its offset from the earliest one.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use herald::clock::monotonic;
+use herald::task::Tasks;
+use itertools::Itertools;
+use serde_json::json;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+
+use crate::agent::{Agent, Launch};
+use crate::bench::{Bench, Program, size};
+use crate::rounds::interleave;
+use crate::stats::{Latencies, micros_each, per_second, percent_of_core};
+use crate::table::Table;
+use crate::time::seconds;
+
+/// Checks in one registration.
+const BATCH: usize = 500;
+/// The server listens on several addresses, so that the connections do not run out of ports.
+const ADDRESSES: usize = 10;
+const RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\nup";
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// Rounds, each with a new agent
+    #[arg(long, default_value_t = size(3, 1))]
+    rounds: usize,
+    /// Seconds measured in each round
+    #[arg(long = "seconds", value_parser = seconds, default_value = size("60", "2"))]
+    time: Duration,
+    /// Number of checks
+    #[arg(long, default_value_t = size(10_000, 100))]
+    checks: usize,
+    /// Seconds between two runs of a check
+    #[arg(long, value_parser = seconds, default_value = size("10", "1"))]
+    interval: Duration,
+}
+
+struct Sample {
+    delays: Latencies,
+    cpu: Duration,
+    elapsed: Duration,
+    registration: Duration,
+    empty_bytes: u64,
+    loaded_bytes: u64,
+}
+
+/// The number of the check and the arrival time of each request.
+#[derive(Clone, Default)]
+struct Arrivals(Arc<Mutex<Vec<(usize, Instant)>>>);
+
+impl Arrivals {
+    fn lock(&self) -> MutexGuard<'_, Vec<(usize, Instant)>> {
+        self.0.lock().expect("no holder panics")
+    }
+}
+
+pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
+    let mut programs = bench.programs()?;
+    let measure = async |program: &mut &Program, _| measure(bench, options, program).await;
+    let results = interleave(options.rounds, &mut programs, measure).await?;
+
+    let title = format!(
+        "{} HTTP checks every {:?}",
+        options.checks, options.interval
+    );
+    let mut table = Table::new(title, programs.iter().map(|it| it.name));
+    table.median("runs/s", &results, |it| {
+        per_second(it.delays.len(), it.elapsed)
+    });
+    table.median("CPU, % of a core", &results, |it| {
+        percent_of_core(it.cpu, it.elapsed)
+    });
+    table.median("CPU per run, µs", &results, |it| {
+        micros_each(it.cpu, it.delays.len())
+    });
+    table.median("RSS without checks, MB", &results, |it| {
+        it.empty_bytes as f64 / 1e6
+    });
+    table.median("RSS with them, MB", &results, |it| {
+        it.loaded_bytes as f64 / 1e6
+    });
+    table.latencies("start delay", &results, |it| &it.delays);
+    table.median("registration of all, s", &results, |it| {
+        it.registration.as_secs_f64()
+    });
+    table.print();
+    Ok(())
+}
+
+async fn measure(bench: &Bench, options: &Options, program: &Program) -> Result<Sample> {
+    let (tasks, arrivals) = (Tasks::new(), Arrivals::default());
+    let servers = serve(bench, &tasks, &arrivals).await?;
+    let agent = Agent::start_single(bench, program, Launch::new("bench", &["-dev"])).await?;
+    let (empty_bytes, start) = (agent.daemon.resident_bytes()?, monotonic());
+    register(options, &agent, &servers).await?;
+    let registration = start.elapsed();
+
+    // First runs are spread over one interval.
+    tokio::time::sleep(options.interval.mul_f64(1.2)).await;
+    arrivals.lock().clear();
+    let (cpu, start) = (agent.daemon.cpu_time()?, monotonic());
+    tokio::time::sleep(options.time).await;
+    let sample = Sample {
+        cpu: agent.daemon.cpu_time()?.saturating_sub(cpu),
+        elapsed: start.elapsed(),
+        delays: delays(&arrivals.lock(), options.interval),
+        registration,
+        empty_bytes,
+        loaded_bytes: agent.daemon.resident_bytes()?,
+    };
+
+    let checks = agent.get("/v1/agent/checks").await?;
+    let checks = checks.as_object().context("the checks are not an object")?;
+    let passing = checks.values().filter(|it| it["Status"] == "passing");
+    let (name, runs, passing) = (program.name, sample.delays.len(), passing.count());
+    ensure!(
+        runs > 0 && passing == options.checks,
+        "{name}: {runs} runs, and {passing} of {} checks pass",
+        options.checks
+    );
+    tasks.stop(Duration::from_secs(1)).await;
+    Ok(sample)
+}
+
+async fn register(options: &Options, agent: &Agent, servers: &[SocketAddr]) -> Result<()> {
+    let mut connection = agent.connect().await?;
+    let check = |number: usize| {
+        json!({
+            "CheckID": format!("c{number}"),
+            "HTTP": format!("http://{}/{number}", servers[number % servers.len()]),
+            "Interval": format!("{}ms", options.interval.as_millis()),
+        })
+    };
+    for first in (0..options.checks).step_by(BATCH) {
+        let checks = (first..options.checks.min(first + BATCH)).map(check);
+        let service =
+            json!({"Name": format!("web-{first}"), "Port": 80, "Checks": checks.collect_vec()});
+        let path = "/v1/agent/service/register";
+        connection.put(path, service.to_string()).await?;
+    }
+    Ok(())
+}
+
+/// Starts the checked server, and returns its addresses.
+async fn serve(bench: &Bench, tasks: &Tasks, arrivals: &Arrivals) -> Result<Vec<SocketAddr>> {
+    let mut addresses = Vec::new();
+    for _ in 0..ADDRESSES {
+        let listener = TcpListener::bind((bench.new_address(), 0)).await?;
+        addresses.push(listener.local_addr()?);
+        let (spawner, arrivals) = (tasks.clone(), arrivals.clone());
+        tasks.spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                let arrivals = arrivals.clone();
+                // An error fails the check, and `measure` reports that.
+                spawner.spawn(async move { drop(respond(stream, &arrivals).await) });
+            }
+        });
+    }
+    Ok(addresses)
+}
+
+/// Serves one request for `/NUMBER`.
+async fn respond(mut stream: TcpStream, arrivals: &Arrivals) -> Result<()> {
+    let mut request = Vec::with_capacity(512);
+    while !request.ends_with(b"\r\n\r\n") {
+        ensure!(
+            stream.read_buf(&mut request).await? > 0,
+            "truncated request"
+        );
+    }
+    let path = str::from_utf8(&request)?.split(' ').nth(1);
+    let number = path.context("no path")?.trim_start_matches('/').parse()?;
+    arrivals.lock().push((number, monotonic()));
+    stream.write_all(RESPONSE).await?;
+    Ok(stream.shutdown().await?)
+}
+
+fn delays(arrivals: &[(usize, Instant)], interval: Duration) -> Latencies {
+    let (mut delays, interval) = (Latencies::default(), interval.as_secs_f64());
+    for runs in arrivals.iter().copied().into_group_map().values() {
+        // The first run sets the schedule. It may be late itself, so offsets can be negative.
+        let offsets = runs.iter().map(|run| {
+            let seconds = run.duration_since(runs[0]).as_secs_f64();
+            seconds - (seconds / interval).round() * interval
+        });
+        let earliest = offsets.clone().fold(0.0, f64::min);
+        for offset in offsets {
+            delays.push(Duration::from_secs_f64(offset - earliest));
+        }
+    }
+    delays
+}

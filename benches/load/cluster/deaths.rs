@@ -1,0 +1,286 @@
+//! How long a dead client agent's instance stays in DNS and in `health/service?passing`, on three
+//! servers and on another client agent. All clusters lose an agent at the same moment.
+
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use futures_util::future::try_join_all;
+use herald::clock::monotonic;
+use herald_testkit::Signal;
+use itertools::Itertools;
+use tokio::time::sleep;
+
+use super::{Cluster, client_name, detection};
+use crate::agent::Agent;
+use crate::bench::{Bench, Program, require, size};
+use crate::daemon::output;
+use crate::rounds::side_by_side;
+use crate::table::Table;
+use crate::time::retry;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const TIMEOUT: Duration = Duration::from_secs(90);
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// Measure only this case
+    #[arg(long)]
+    case: Option<Case>,
+    /// Deaths of each kind
+    #[arg(long, default_value_t = size(10, 1))]
+    deaths: usize,
+    /// Set by this program when it has entered a new network namespace.
+    #[arg(long, hide = true)]
+    in_namespace: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, clap::ValueEnum)]
+enum Case {
+    /// How long a dead agent's instance stays in the answers of a cluster
+    Answers,
+    /// How soon gossip declares one of three agents failed, beside serf
+    Detection,
+}
+
+#[derive(Clone, Copy)]
+enum Fault {
+    /// SIGKILL: its connections close, and its host refuses new ones.
+    Killed,
+    /// Its connections close, and new ones get no response.
+    ContainerGone,
+    /// All its packets are dropped.
+    Vanished,
+    /// SIGSTOP.
+    Frozen,
+}
+
+const FAULTS: [(Fault, &str, &str); 4] = [
+    (
+        Fault::Killed,
+        "process killed",
+        "median <= 0.8 s, max <= 2 s",
+    ),
+    (
+        Fault::ContainerGone,
+        "container gone",
+        "median <= 0.8 s, max <= 2 s",
+    ),
+    (Fault::Vanished, "packets dropped", "median <= 2.5 s"),
+    (Fault::Frozen, "process frozen", "median <= 2.5 s"),
+];
+
+/// What a restart of an agent has caused.
+struct Restart {
+    back_after: Duration,
+    lookups: usize,
+    failed_lookups: usize,
+}
+
+/// Replaces this process by one in a new network namespace, so that the faults' packet filter rules
+/// cannot affect the machine.
+pub(crate) fn enter_network_namespace(options: &Options) -> Result<()> {
+    if options.case == Some(Case::Detection) {
+        return Ok(());
+    }
+    require("nft", "nftables")?;
+    if options.in_namespace {
+        return output(&["ip", "link", "set", "lo", "up"]).map(drop);
+    }
+    let mut unshare = Command::new("unshare");
+    unshare
+        .args(["--net", "--map-root-user"])
+        .arg(std::env::current_exe()?);
+    unshare
+        .args(std::env::args_os().skip(1))
+        .arg("--in-namespace");
+    Err(unshare.exec()).context("cannot run unshare")
+}
+
+pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
+    let (answers, detection) = (
+        measure(bench, options.deaths),
+        detection::run(bench, options.deaths),
+    );
+    match options.case {
+        Some(Case::Answers) => answers.await,
+        Some(Case::Detection) => detection.await,
+        // Both wait nearly all the time.
+        None => tokio::try_join!(answers, detection).map(drop),
+    }
+}
+
+async fn measure(bench: &Bench, deaths: usize) -> Result<()> {
+    let programs = bench.programs()?.into_iter();
+    let mut setups = programs.map(|it| (it.name, it, it)).collect_vec();
+    let mixed = |consul| ("Consul's agents, herald's servers", &bench.herald, consul);
+    setups.extend(bench.consul()?.map(mixed));
+    let starts = setups
+        .into_iter()
+        .map(|(name, servers, clients)| start(bench, name, servers, clients, deaths));
+    let mut clusters = try_join_all(starts).await?;
+
+    let title = format!("{deaths} agents: median (range)");
+    let mut table = Table::new(title, clusters.iter().map(|it| it.name));
+    let restarts = side_by_side(deaths, &mut clusters, restart).await?;
+    for (fault, title, bar) in FAULTS {
+        let inject = async |cluster: &mut Cluster, victim| inject(cluster, victim, fault).await;
+        let results = side_by_side(deaths, &mut clusters, inject).await?;
+        let cells = results.iter().map(|it| it.median_and_range(|time| *time));
+        table.row(format!("{title}: answered for"), cells).bar(bar);
+    }
+    let cells = restarts
+        .iter()
+        .map(|it| it.median_and_range(|it| it.back_after));
+    table
+        .row(
+            format!("restarted after {:?}: back after", restart_delay()),
+            cells,
+        )
+        .bar("<= 0.5 s");
+    let failed = |it: &Restart| (it.failed_lookups, it.lookups);
+    table
+        .fraction(
+            "… failed lookups of an only instance meanwhile",
+            &restarts,
+            failed,
+        )
+        .bar("0");
+    table.print();
+    Ok(())
+}
+
+/// Starts three servers, the victims and an observer. Each victim has an instance of the service of
+/// its own name, and the only instance of `only-NAME`. The observer, which is the last client, has
+/// a second instance of each of the former.
+async fn start(
+    bench: &Bench,
+    name: &'static str,
+    servers: &Program,
+    clients: &Program,
+    victims: usize,
+) -> Result<Cluster> {
+    let mut cluster = Cluster::start(bench, servers, 3).await?;
+    cluster.name = name;
+    let names = (0..victims).map(client_name).collect_vec();
+    for name in &names {
+        cluster.add_client(bench, clients, &[name.clone(), format!("only-{name}")])?;
+    }
+    cluster.add_client(bench, clients, &names)?;
+    for name in &names {
+        wait_for_instances(&cluster, name, 2).await?;
+        wait_for_instances(&cluster, &format!("only-{name}"), 1).await?;
+    }
+    Ok(cluster)
+}
+
+/// The time that a supervisor takes to restart an agent.
+fn restart_delay() -> Duration {
+    Duration::from_secs(size(3, 1))
+}
+
+/// Kills an agent and restarts it as a supervisor would, while its only instance is looked up.
+async fn restart(cluster: &mut Cluster, victim: usize) -> Result<Restart> {
+    let service = format!("only-{}", client_name(victim));
+    cluster.clients[victim].daemon.process.kill()?;
+    let down = count_lookups(cluster, &service, restart_delay()).await;
+    cluster.clients[victim].daemon.process.restart()?;
+    let starting = count_lookups(cluster, &service, restart_delay() / 3);
+    let (back_after, starting) = tokio::join!(wait_until_back(cluster, victim), starting);
+    Ok(Restart {
+        back_after: back_after?,
+        lookups: down.0 + starting.0,
+        failed_lookups: down.1 + starting.1,
+    })
+}
+
+/// Looks up a service with one instance for `time`. Returns the number of lookups and of failures.
+async fn count_lookups(cluster: &Cluster, service: &str, time: Duration) -> (usize, usize) {
+    let (start, mut lookups, mut failures) = (monotonic(), 0, 0);
+    while start.elapsed() < time {
+        for agent in observers(cluster) {
+            lookups += 1;
+            failures += usize::from(expect_instances(agent, service, 1).await.is_err());
+        }
+        sleep(size(3, 20) * POLL_INTERVAL).await;
+    }
+    (lookups, failures)
+}
+
+/// Hits an agent with a fault and then restores it. Returns how long its instance was still
+/// answered.
+async fn inject(cluster: &mut Cluster, victim: usize, fault: Fault) -> Result<Duration> {
+    let agent = &mut cluster.clients[victim];
+    let (service, ip) = (agent.name.clone(), agent.ip);
+    let rules = match fault {
+        Fault::ContainerGone => format!("ip daddr {ip} drop;"),
+        Fault::Vanished => format!("ip daddr {ip} drop; ip saddr {ip} drop;"),
+        Fault::Killed | Fault::Frozen => String::new(),
+    };
+    let table = format!("table ip fault{}", ip.to_bits());
+    // Faults must not keep step with the probes.
+    sleep(Duration::from_secs_f64(size(rand::random(), 0.0))).await;
+    nft(format!(
+        "{table} {{ chain input {{ type filter hook input priority 0; {rules} }}; }}"
+    ))
+    .await?;
+    let start = monotonic();
+    match fault {
+        Fault::Killed | Fault::ContainerGone => agent.daemon.process.kill()?,
+        // The rules miss connections from another source address, which a dead machine never opens.
+        Fault::Vanished | Fault::Frozen => agent.daemon.process.signal(Signal::SIGSTOP)?,
+    }
+    wait_for_instances(cluster, &service, 1).await?;
+    let answered_for = start.elapsed();
+
+    nft(format!("delete {table}")).await?;
+    cluster.clients[victim].daemon.process.restart()?;
+    wait_until_back(cluster, victim).await?;
+    Ok(answered_for)
+}
+
+/// Runs on another thread, since the other clusters are being timed on this one.
+async fn nft(command: String) -> Result<()> {
+    tokio::task::spawn_blocking(move || output(&["nft", &command]).map(drop)).await?
+}
+
+/// Returns the time from a restarted agent's open HTTP port until its instance is answered again.
+async fn wait_until_back(cluster: &Cluster, victim: usize) -> Result<Duration> {
+    let agent = &cluster.clients[victim];
+    let connected = retry(TIMEOUT, POLL_INTERVAL, async || agent.connect().await).await;
+    connected.with_context(|| agent.daemon.log_tail())?;
+    let start = monotonic();
+    wait_for_instances(cluster, &agent.name, 2).await?;
+    Ok(start.elapsed())
+}
+
+async fn wait_for_instances(cluster: &Cluster, service: &str, count: usize) -> Result<()> {
+    // Polling so often would be most of a smoke run's CPU.
+    let interval = size(1, 10) * POLL_INTERVAL;
+    for agent in observers(cluster) {
+        let has_them = async || expect_instances(agent, service, count).await;
+        retry(TIMEOUT, interval, has_them)
+            .await
+            .context(cluster.name)?;
+    }
+    Ok(())
+}
+
+/// The agents that stay alive.
+fn observers(cluster: &Cluster) -> impl Iterator<Item = &Agent> {
+    cluster.servers.iter().chain(cluster.clients.last())
+}
+
+/// Succeeds if the agent has exactly `count` healthy instances, in DNS and over HTTP.
+async fn expect_instances(agent: &Agent, service: &str, count: usize) -> Result<()> {
+    agent.expect_addresses(service, count).await?;
+    let path = format!("/v1/health/service/{service}?passing&stale");
+    let found = agent.list(&path).await?.len();
+    ensure!(
+        found == count,
+        "{}{path} has {found} instances, not {count}",
+        agent.http()
+    );
+    Ok(())
+}

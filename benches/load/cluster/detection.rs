@@ -1,0 +1,132 @@
+//! How soon gossip declares a killed agent failed, in pools of three herald agents and of three
+//! serf agents. The times are read from the survivors' logs.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use futures_util::future::try_join_all;
+use herald::clock::monotonic;
+use itertools::Itertools;
+
+use crate::agent::{Agent, Launch};
+use crate::bench::{Bench, Program, require};
+use crate::daemon::Daemon;
+use crate::rounds::side_by_side;
+use crate::table::Table;
+use crate::time::retry;
+
+/// The agents `a1`, `a2` and `a3`, of which the last is killed.
+struct Pool {
+    name: &'static str,
+    agents: Vec<Daemon>,
+    /// What a survivor logs when `a3` joins.
+    joined: &'static str,
+    /// What a survivor logs when `a3` has failed.
+    failed: &'static str,
+}
+
+pub(super) async fn run(bench: &Bench, kills: usize) -> Result<()> {
+    let builds = bench.builds().into_iter();
+    let mut pools: Vec<_> = builds.map(|it| Pool::herald(bench, it)).try_collect()?;
+    match require("serf", "serf") {
+        Ok(()) => pools.push(Pool::serf(bench)?),
+        Err(error) if bench.smoke => return Err(error),
+        Err(error) => eprintln!("warning: {error}"),
+    }
+    for pool in &pools {
+        pool.wait_for(pool.joined, [0, 0]).await?;
+    }
+    let results = side_by_side(kills, &mut pools, async |pool, _| pool.kill_last().await).await?;
+
+    let title = format!("{kills} kills among three agents: median (range)");
+    let mut table = Table::new(title, pools.iter().map(|it| it.name));
+    for (index, title) in ["the first survivor knows", "both know"]
+        .into_iter()
+        .enumerate()
+    {
+        table.row(
+            title,
+            results
+                .iter()
+                .map(|it| it.median_and_range(|times| times[index])),
+        );
+    }
+    table.print();
+    Ok(())
+}
+
+impl Pool {
+    fn herald(bench: &Bench, program: &Program) -> Result<Self> {
+        let first = Launch::new("a1", &["-log-level=info", "-server", "-bootstrap"]);
+        let first = Agent::spawn(bench, program, first)?;
+        let flags = ["-log-level=info", &format!("-retry-join={}", first.ip)];
+        let mut agents = vec![first.daemon];
+        for name in ["a2", "a3"] {
+            agents.push(Agent::spawn(bench, program, Launch::new(name, &flags))?.daemon);
+        }
+        Ok(Self {
+            name: program.name,
+            agents,
+            joined: "member joined: a3 ",
+            failed: "member failed: a3 ",
+        })
+    }
+
+    fn serf(bench: &Bench) -> Result<Self> {
+        let ips = [(); 3].map(|()| bench.new_address());
+        let mut agents = Vec::new();
+        for (number, ip) in (1..).zip(ips) {
+            let mut command =
+                format!("serf agent -node=a{number} -bind={ip}:8301 -rpc-addr={ip}:7373");
+            if number > 1 {
+                command = format!("{command} -retry-join={}:8301 -retry-interval=1s", ips[0]);
+            }
+            agents.push(Daemon::spawn(
+                bench,
+                command.split(' ').map_into().collect(),
+            )?);
+        }
+        Ok(Self {
+            name: "serf",
+            agents,
+            joined: "EventMemberJoin: a3",
+            failed: "EventMemberFailed: a3",
+        })
+    }
+
+    /// Kills `a3` and restarts it. Returns the times until the first and the second survivor knew.
+    async fn kill_last(&mut self) -> Result<Vec<Duration>> {
+        // Lets the last join spread. The random part keeps the kills out of step with the probes.
+        tokio::time::sleep(Duration::from_secs_f64(2.0 + rand::random::<f64>())).await;
+        let failures = self.count(self.failed);
+        self.agents[2].process.kill()?;
+        let times = self.wait_for(self.failed, failures).await?;
+        let joins = self.count(self.joined);
+        self.agents[2].process.restart()?;
+        self.wait_for(self.joined, joins).await?;
+        Ok(times)
+    }
+
+    /// Counts `message` in the log of each survivor.
+    fn count(&self, message: &str) -> [usize; 2] {
+        [0, 1].map(|index| self.agents[index].process.log().matches(message).count())
+    }
+
+    /// Waits until each survivor has logged `message` more often than `before`. Returns the sorted
+    /// times that this took.
+    async fn wait_for(&self, message: &str, before: [usize; 2]) -> Result<Vec<Duration>> {
+        let start = monotonic();
+        let waits = self.agents.iter().zip(before).map(|(agent, before)| {
+            retry(
+                Duration::from_secs(90),
+                Duration::from_millis(10),
+                async move || {
+                    let count = agent.process.log().matches(message).count();
+                    ensure!(count > before, "{} has not logged {message:?}", self.name);
+                    Ok(start.elapsed())
+                },
+            )
+        });
+        Ok(try_join_all(waits).await?.into_iter().sorted().collect())
+    }
+}

@@ -1,0 +1,117 @@
+//! What idle client agents cost: traffic on port 8300, server CPU, and memory.
+//!
+//! Each program has a cluster with many agents, and a control with one. The difference in the CPU
+//! of their servers is the cost of the agents. All clusters run at the same time.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use futures_util::future::try_join_all;
+use herald::clock::monotonic;
+use tokio::time::sleep;
+
+use super::Cluster;
+use super::traffic::Traffic;
+use crate::agent::{Agent, total_cpu};
+use crate::bench::{Bench, Program, size};
+use crate::rounds::side_by_side;
+use crate::stats::micros_each;
+use crate::table::Table;
+use crate::time::{scaled, seconds};
+
+const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The title and the bar of each metric that [`sample`] returns.
+const METRICS: [(&str, &str); 7] = [
+    ("bytes/s between an agent and all servers", "<= Consul"),
+    ("CPU of a server for each agent, µs/s", "<= 10"),
+    ("CPU of a server of the control, µs/s", ""),
+    ("RSS of the largest server of the control, MB", "<= 18"),
+    ("RSS of the agent of the control, MB", "<= 11"),
+    ("RSS of the largest server, MB", ""),
+    ("RSS of the largest agent, MB", ""),
+];
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// Rounds. The agents first settle for as long as all rounds take
+    #[arg(long, default_value_t = size(10, 1))]
+    rounds: u32,
+    /// Seconds of each round; agents have timers of minutes
+    #[arg(long = "seconds", value_parser = seconds, default_value = size("18", "1"))]
+    time: Duration,
+    /// Client agents, each with one service
+    #[arg(long, default_value_t = size(50, 2), value_parser = clap::value_parser!(u16).range(2..))]
+    agents: u16,
+}
+
+pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
+    let programs = bench.programs()?;
+    let mut pairs = Vec::new();
+    // One program after the other, since many joining agents take all cores.
+    for program in &programs {
+        let starts = [options.agents.into(), 1].map(|agents| start(bench, program, agents));
+        pairs.push(try_join_all(starts).await?);
+    }
+    sleep(options.time * options.rounds).await;
+    let sample = async |pair: &mut Vec<Cluster>, _| sample(&pair[0], &pair[1], options.time).await;
+    let results = side_by_side(options.rounds as usize, &mut pairs, sample).await?;
+
+    let Options {
+        rounds,
+        time,
+        agents,
+    } = options;
+    let title = format!("{agents} idle agents, medians of {rounds} rounds of {time:?}");
+    let mut table = Table::new(title, programs.iter().map(|it| it.name));
+    for (index, (title, bar)) in METRICS.into_iter().enumerate() {
+        table
+            .median(title, &results, |metrics| metrics[index])
+            .bar(bar);
+    }
+    table.print();
+    Ok(())
+}
+
+async fn start(bench: &Bench, program: &Program, agents: usize) -> Result<Cluster> {
+    let mut cluster = Cluster::start(bench, program, 3).await?;
+    let joined = cluster.join_clients(bench, program, agents);
+    let joined = tokio::time::timeout(scaled(JOIN_TIMEOUT), joined).await;
+    joined.with_context(|| format!("{}: the agents have not joined", program.name))??;
+    Ok(cluster)
+}
+
+async fn sample(cluster: &Cluster, control: &Cluster, time: Duration) -> Result<[f64; 7]> {
+    let cpu_times = || anyhow::Ok([total_cpu(&cluster.servers)?, total_cpu(&control.servers)?]);
+    let mut traffic = Traffic::default();
+    traffic.advance(&cluster.clients)?;
+    let (before, start) = (cpu_times()?, monotonic());
+    sleep(time).await;
+    let (after, seconds) = (cpu_times()?, start.elapsed().as_secs_f64());
+    let bytes = traffic.advance(&cluster.clients)?;
+
+    let [server_cpu, control_cpu] = [0, 1].map(|index| {
+        micros_each(
+            after[index].saturating_sub(before[index]),
+            cluster.servers.len(),
+        ) / seconds
+    });
+    let agents = cluster.clients.len() as f64;
+    Ok([
+        bytes as f64 / seconds / agents,
+        (server_cpu - control_cpu) / (agents - 1.0),
+        control_cpu,
+        max_megabytes(&control.servers)?,
+        max_megabytes(&control.clients)?,
+        max_megabytes(&cluster.servers)?,
+        max_megabytes(&cluster.clients)?,
+    ])
+}
+
+fn max_megabytes(agents: &[Agent]) -> Result<f64> {
+    let mut bytes = 0;
+    for agent in agents {
+        bytes = bytes.max(agent.daemon.resident_bytes()?);
+    }
+    Ok(bytes as f64 / 1e6)
+}

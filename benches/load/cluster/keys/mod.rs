@@ -1,0 +1,255 @@
+//! The key/value store: reads, lists, transactions, writes and blocking queries at three servers,
+//! and the memory per key at a single server.
+
+mod watchers;
+
+use std::ops::Range;
+use std::slice;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use data_encoding::BASE64;
+use itertools::Itertools;
+
+use self::watchers::Wakeups;
+use super::Cluster;
+use crate::agent::{Agent, connect, wait_until_idle};
+use crate::bench::{Bench, Program, size};
+use crate::http::Connection;
+use crate::rounds::interleave;
+use crate::stats::Samples;
+use crate::table::Table;
+use crate::throughput::{Throughput, drive, during};
+use crate::time::seconds;
+
+/// The length of the values that are stored in advance.
+const STORED_BYTES: usize = 100;
+/// The length of the values that the write load sends.
+const WRITTEN_BYTES: usize = 200;
+const CONNECTIONS: usize = 64;
+/// The operations of a transaction: the most that Consul accepts.
+const OPERATIONS: usize = 64;
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// Rounds, each with a new cluster
+    #[arg(long, default_value_t = size(5, 1))]
+    rounds: usize,
+    /// Seconds of each load
+    #[arg(long = "seconds", value_parser = seconds, default_value = size("5", "0.1"))]
+    time: Duration,
+    /// Keys at the three servers; all are listed, and each has a blocking query
+    #[arg(long, default_value_t = size(10_000, 100))]
+    keys: usize,
+    /// Keys at the single server whose memory is measured
+    #[arg(long, default_value_t = size(1_000_000, 2_000))]
+    memory_keys: usize,
+}
+
+struct Sample {
+    leader_reads: Throughput,
+    stale_reads: Throughput,
+    lists: Throughput,
+    transactions: Throughput,
+    writes: Throughput,
+    wakeups: Wakeups,
+}
+
+pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
+    let fewest = options.keys.min(options.memory_keys);
+    ensure!(
+        fewest >= OPERATIONS,
+        "the keys must fill a transaction of {OPERATIONS}"
+    );
+    let mut programs = bench.programs()?;
+    let measure = async |program: &mut &Program, _| measure(bench, options, program).await;
+    let results = interleave(options.rounds, &mut programs, measure).await?;
+    let overhead = async |it: &mut &Program, _| overhead(bench, it, options.memory_keys).await;
+    let overheads = interleave(1, &mut programs, overhead).await?;
+
+    let mut table = Table::new("keys", programs.iter().map(|it| it.name));
+    let title = format!("writes/s of {WRITTEN_BYTES} bytes");
+    add_load(&mut table, &title, ">= 6 times Consul", &results, |it| {
+        &it.writes
+    });
+    let bar = ">= 4 times Consul";
+    add_load(&mut table, "reads/s on the leader", bar, &results, |it| {
+        &it.leader_reads
+    });
+    add_load(
+        &mut table,
+        "reads/s on a follower, `?stale`",
+        bar,
+        &results,
+        |it| &it.stale_reads,
+    );
+
+    let (keys, at_leader) = (options.keys, options.keys.min(watchers::MAX_AT_LEADER));
+    let title = format!("wake-up among {keys} blocking queries, {at_leader} at the leader");
+    table
+        .latencies(title, &results, |it| &it.wakeups.latencies)
+        .bar("p99 <= 10 ms");
+    table
+        .sum("… queries of other keys woken", &results, |it| {
+            it.wakeups.of_other_keys
+        })
+        .bar("0");
+    let title = format!(
+        "bytes for each of {} keys, beyond name and value",
+        options.memory_keys
+    );
+    table
+        .median(title, &overheads, |bytes| *bytes)
+        .bar("<= 300");
+    let bar = "<= 0.25 times Consul";
+    let title = format!("CPU of the leader for a list of {keys} keys, µs");
+    table
+        .median(title, &results, |it| it.lists.server_micros())
+        .bar(bar);
+    let title = format!("CPU of the leader for a transaction of {OPERATIONS}, µs");
+    table
+        .median(title, &results, |it| it.transactions.server_micros())
+        .bar(bar);
+    table.print();
+    Ok(())
+}
+
+fn add_load(
+    table: &mut Table,
+    title: &str,
+    bar: &'static str,
+    results: &[Samples<Sample>],
+    load: fn(&Sample) -> &Throughput,
+) {
+    table.median(title, results, |it| load(it).rate()).bar(bar);
+    table.latencies("… latency", results, |it| &load(it).latencies);
+    table.median("… CPU of the servers for each, µs", results, |it| {
+        load(it).server_micros()
+    });
+    table.median("… CPU of the load for each, µs", results, |it| {
+        load(it).load_micros()
+    });
+}
+
+async fn measure(bench: &Bench, options: &Options, program: &Program) -> Result<Sample> {
+    let (keys, time) = (options.keys, options.time);
+    let cluster = Cluster::start(bench, program, 3).await?;
+    let index = cluster.leader_index().await?;
+    let (leader, follower) = (&cluster.servers[index], &cluster.servers[(index + 1) % 3]);
+    let (at_leader, at_follower) = (slice::from_ref(leader), slice::from_ref(follower));
+    fill(leader, keys).await?;
+    // A stale read of a key that has not arrived yet would fail.
+    follower
+        .daemon
+        .wait_until(async || expect_key(follower, keys - 1).await)
+        .await?;
+    wait_until_idle(&cluster.servers).await?;
+
+    let read = async |servers, query: &str| {
+        let request = async |connection: &mut Connection, number| {
+            connection
+                .get(&format!("/v1/kv/{}{query}", key(number % keys)))
+                .await
+                .map(drop)
+        };
+        run_load(servers, CONNECTIONS, time, request).await
+    };
+    let list = async |connection: &mut Connection, _| {
+        let bytes = connection.get("/v1/kv/stored/?recurse").await?.body().len();
+        ensure!(bytes > keys * STORED_BYTES, "a list of only {bytes} bytes");
+        Ok(())
+    };
+    let transact = async |connection: &mut Connection, number: usize| {
+        let first = number % (keys / OPERATIONS) * OPERATIONS;
+        set_all(connection, first..first + OPERATIONS).await
+    };
+    let write = async |connection: &mut Connection, number| {
+        let path = format!("/v1/kv/written/{}", number % keys);
+        connection.put(&path, new_value(WRITTEN_BYTES)).await
+    };
+    // Reads come first, since they leave no deferred work for the next load.
+    let leader_reads = read(at_leader, "").await?;
+    let stale_reads = read(at_follower, "?stale").await?;
+    let lists = run_load(at_leader, 1, time, list).await?;
+    let transactions = run_load(at_leader, 1, time, transact).await?;
+    wait_until_idle(&cluster.servers).await?;
+    Ok(Sample {
+        leader_reads,
+        stale_reads,
+        lists,
+        transactions,
+        writes: run_load(&cluster.servers, CONNECTIONS, time, write).await?,
+        wakeups: watchers::measure(&cluster, keys).await?,
+    })
+}
+
+async fn run_load(
+    servers: &[Agent],
+    connections: usize,
+    time: Duration,
+    request: impl AsyncFn(&mut Connection, usize) -> Result<()>,
+) -> Result<Throughput> {
+    let connections = connect(servers, connections).await?;
+    Throughput::measure(servers, drive(connections, during(time), request)).await
+}
+
+/// Fills a new server, and returns its growth in bytes per key, beyond name and value.
+async fn overhead(bench: &Bench, program: &Program, keys: usize) -> Result<f64> {
+    let cluster = Cluster::start(bench, program, 1).await?;
+    let server = &cluster.servers[0];
+    wait_until_idle(&cluster.servers).await?;
+    let empty_bytes = server.daemon.resident_bytes()?;
+    fill(server, keys).await?;
+    wait_until_idle(&cluster.servers).await?;
+    let growth = server.daemon.resident_bytes()?.saturating_sub(empty_bytes);
+    expect_key(server, 0).await?;
+    expect_key(server, keys - 1).await?;
+    Ok(growth as f64 / keys as f64 - (key(0).len() + STORED_BYTES) as f64)
+}
+
+/// Writes the first `keys` keys in transactions.
+async fn fill(leader: &Agent, keys: usize) -> Result<()> {
+    let transact = async |connection: &mut Connection, number: usize| {
+        set_all(
+            connection,
+            number * OPERATIONS..keys.min((number + 1) * OPERATIONS),
+        )
+        .await
+    };
+    let connections = connect(slice::from_ref(leader), 8).await?;
+    drive(connections, |number| number * OPERATIONS < keys, transact)
+        .await
+        .map(drop)
+}
+
+async fn set_all(connection: &mut Connection, numbers: Range<usize>) -> Result<()> {
+    let mut operations = numbers.map(|number| {
+        let (key, value) = (
+            key(number),
+            BASE64.encode(new_value(STORED_BYTES).as_bytes()),
+        );
+        format!(r#"{{"KV":{{"Verb":"set","Key":"{key}","Value":"{value}"}}}}"#)
+    });
+    connection
+        .put("/v1/txn", format!("[{}]", operations.join(",")))
+        .await
+}
+
+async fn expect_key(server: &Agent, number: usize) -> Result<()> {
+    let key = key(number);
+    let stored = server.get(&format!("/v1/kv/{key}?stale")).await?;
+    ensure!(stored[0]["Key"] == key, "{key} is {stored}");
+    Ok(())
+}
+
+/// Makes a key name of 40 bytes.
+fn key(number: usize) -> String {
+    format!("stored/app-{:04}/setting-{number:016}", number / 1_000)
+}
+
+/// Makes a value that no key has had, since a write that changes nothing is cheaper.
+fn new_value(bytes: usize) -> String {
+    static COUNT: AtomicUsize = AtomicUsize::new(0);
+    format!("{:v>bytes$}", COUNT.fetch_add(1, Ordering::Relaxed))
+}

@@ -1,0 +1,131 @@
+//! Changes one key at the leader, while every other key has a blocking query.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use futures_util::future::try_join_all;
+use futures_util::stream::{FuturesUnordered, TryStreamExt};
+use herald::clock::monotonic;
+use tokio::sync::Semaphore;
+use tokio::time::{sleep, timeout};
+
+use super::{STORED_BYTES, key, new_value};
+use crate::agent::{Agent, wait_until_idle};
+use crate::cluster::Cluster;
+use crate::http::Connection;
+use crate::stats::Latencies;
+use crate::time::scaled;
+
+/// The most watchers of other keys at the leader; the rest use a follower. A herald server accepts
+/// 8,192 HTTP connections, or 7,500 if it may open 20,000 files.
+pub(super) const MAX_AT_LEADER: usize = 7_400;
+/// The watchers of the key that changes.
+const WATCHERS: usize = 10;
+const MAX_CONNECTING: usize = 64;
+const KEYS_PER_CHANGE: usize = 20;
+/// The time that the key's watchers get to block before it changes.
+const GRACE: Duration = Duration::from_millis(10);
+/// The timeout for all changes; shorter than the wait that the watchers request.
+const TIMEOUT: Duration = Duration::from_secs(240);
+
+/// What the changes have woken.
+pub(super) struct Wakeups {
+    /// From sending a write to the response for each watcher of its key.
+    pub(super) latencies: Latencies,
+    pub(super) of_other_keys: usize,
+}
+
+/// Follows one key over a connection of its own.
+struct Watcher {
+    connection: Connection,
+    path: String,
+    index: u64,
+}
+
+impl Watcher {
+    async fn open(server: &Agent, key: &str) -> Result<Self> {
+        let mut watcher = Self {
+            connection: server.connect().await?,
+            path: format!("/v1/kv/{key}"),
+            index: 0,
+        };
+        watcher.wait().await?;
+        Ok(watcher)
+    }
+
+    /// Waits for the next response, and returns whether its index has grown.
+    async fn wait(&mut self) -> Result<bool> {
+        let path = format!("{}?index={}&wait=10m", self.path, self.index);
+        let response = self.connection.blocking_query(&path).await?;
+        let index = response
+            .headers()
+            .get("X-Consul-Index")
+            .context("no index")?;
+        let previous = std::mem::replace(&mut self.index, index.to_str()?.parse()?);
+        Ok(self.index > previous)
+    }
+}
+
+/// Watches each of the first `keys` keys, and changes their next sibling.
+pub(super) async fn measure(cluster: &Cluster, keys: usize) -> Result<Wakeups> {
+    let index = cluster.leader_index().await?;
+    let (leader, follower) = (&cluster.servers[index], &cluster.servers[(index + 1) % 3]);
+    let (connecting, opened, woken) = (Semaphore::new(MAX_CONNECTING), Cell::new(0), Cell::new(0));
+    // Each watcher blocks as soon as it is connected, since a server closes idle connections.
+    let watch = async |number: usize| -> Result<()> {
+        let server = if number < MAX_AT_LEADER {
+            leader
+        } else {
+            follower
+        };
+        let permit = connecting.acquire().await?;
+        let mut watcher = Watcher::open(server, &key(number)).await?;
+        drop(permit);
+        opened.update(|count| count + 1);
+        loop {
+            watcher.wait().await?;
+            woken.update(|count| count + 1);
+        }
+    };
+    let mut watchers: FuturesUnordered<_> = (0..keys).map(watch).collect();
+    let changes = async {
+        while opened.get() < keys {
+            sleep(GRACE).await;
+        }
+        // The servers are idle once they have read all those requests.
+        wait_until_idle(&cluster.servers).await?;
+        change(leader, &key(keys), keys / KEYS_PER_CHANGE).await
+    };
+    tokio::select! {
+        latencies = timeout(scaled(TIMEOUT), changes) => Ok(Wakeups {
+            latencies: latencies.context("a change did not wake its watchers")??,
+            of_other_keys: woken.get(),
+        }),
+        ended = watchers.try_next() => bail!("a watcher has ended: {ended:?}"),
+    }
+}
+
+async fn change(server: &Agent, key: &str, changes: usize) -> Result<Latencies> {
+    let (mut writer, path) = (server.connect().await?, format!("/v1/kv/{key}"));
+    writer.put(&path, new_value(STORED_BYTES)).await?;
+    let mut watchers = try_join_all((0..WATCHERS).map(|_| Watcher::open(server, key))).await?;
+    let mut latencies = Latencies::default();
+    for _ in 0..changes {
+        let responses = watchers.iter_mut().map(async |watcher| {
+            ensure!(watcher.wait().await?, "a response without a change");
+            Ok(monotonic())
+        });
+        let write = async {
+            sleep(GRACE).await;
+            let sent = monotonic();
+            writer.put(&path, new_value(STORED_BYTES)).await?;
+            Ok(sent)
+        };
+        let (arrivals, sent) = tokio::try_join!(try_join_all(responses), write)?;
+        for arrival in arrivals {
+            latencies.push(arrival.duration_since(sent));
+        }
+    }
+    Ok(latencies)
+}

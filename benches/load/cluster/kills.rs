@@ -1,0 +1,160 @@
+//! Kills the leader repeatedly: how long no write is acknowledged, and whether DNS on the other two
+//! servers fails meanwhile. Every acknowledged write must be on every server in the end.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use herald::clock::monotonic;
+use tokio::time::{sleep, timeout};
+
+use super::{Cluster, node_count};
+use crate::agent::{Agent, CATALOG_REGISTER, count_addresses, registration, wait_until_idle};
+use crate::bench::{Bench, size};
+use crate::http::Connection;
+use crate::rounds::interleave;
+use crate::table::Table;
+use crate::time::{CONVERGENCE, scaled};
+
+/// The time between two writes at each survivor while there is no leader.
+const WRITE_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_WRITES_IN_FLIGHT: usize = 400;
+const LOOKUP_INTERVAL: Duration = Duration::from_millis(5);
+/// How long lookups run before the kill, and after the first acknowledgement.
+const MARGIN: Duration = Duration::from_millis(500);
+/// The service that is looked up.
+const SERVICE: &str = "known";
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// Leaders killed in each cluster
+    #[arg(long, default_value_t = size(20, 1))]
+    kills: usize,
+}
+
+struct Sample {
+    outage: Duration,
+    lookups: usize,
+    failed_lookups: usize,
+    acknowledged: Vec<String>,
+}
+
+pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
+    let mut clusters = Cluster::start_each(bench, &bench.programs()?).await?;
+    for cluster in &clusters {
+        cluster.servers[0]
+            .register(registration(SERVICE, 0))
+            .await?;
+    }
+    let results = interleave(options.kills, &mut clusters, kill_leader).await?;
+    for (cluster, samples) in clusters.iter().zip(&results) {
+        cluster.wait_for_service(SERVICE).await?;
+        cluster.leader().await?;
+        let acknowledged = samples.0.iter().flat_map(|it| it.acknowledged.clone());
+        cluster
+            .verify(&acknowledged.collect::<BTreeSet<_>>())
+            .await?;
+    }
+
+    let title = format!("leader killed {} times", options.kills);
+    let mut table = Table::new(title, clusters.iter().map(|it| it.name));
+    let outages = results.iter().map(|it| it.median_and_range(|it| it.outage));
+    table
+        .row("no write acknowledged for: median (range)", outages)
+        .bar("<= 1 s");
+    let failed = |it: &Sample| (it.failed_lookups, it.lookups);
+    table
+        .fraction("failed lookups on the other two", &results, failed)
+        .bar("0");
+    table
+        .fraction("acknowledged and lost", &results, |it| {
+            (0, it.acknowledged.len())
+        })
+        .bar("0");
+    table.print();
+    Ok(())
+}
+
+/// Kills the leader, waits for its successor, and restarts it.
+async fn kill_leader(cluster: &mut Cluster, round: usize) -> Result<Sample> {
+    // The server that was restarted last must have caught up.
+    cluster.wait_for_service(SERVICE).await?;
+    let leader = cluster.leader_index().await?;
+    wait_until_idle(&cluster.servers).await?;
+
+    let survivors = [1, 2].map(|offset| &cluster.servers[(leader + offset) % 3]);
+    let (dns, http) = (survivors.map(Agent::dns), survivors.map(Agent::http));
+    let (lookups, failed_lookups, is_done) = (Cell::new(0), Cell::new(0), Cell::new(false));
+    let look_up = async |server: SocketAddr| {
+        while !is_done.get() {
+            let result = count_addresses(server, SERVICE).await;
+            lookups.update(|count| count + 1);
+            if !matches!(result, Ok(1)) {
+                eprintln!("lookup at {server}: {result:?}");
+                failed_lookups.update(|count| count + 1);
+            }
+            sleep(LOOKUP_INTERVAL).await;
+        }
+        Ok(())
+    };
+    let process = &mut cluster.servers[leader].daemon.process;
+    let failover = async {
+        sleep(MARGIN).await;
+        process.kill()?;
+        let result = timeout(scaled(CONVERGENCE), write_until_acknowledged(http, round)).await;
+        is_done.set(true);
+        result.context("no write is acknowledged after the kill")
+    };
+    let ((outage, acknowledged), (), ()) =
+        tokio::try_join!(failover, look_up(dns[0]), look_up(dns[1]))?;
+    process.restart()?;
+    Ok(Sample {
+        outage,
+        lookups: lookups.get(),
+        failed_lookups: failed_lookups.get(),
+        acknowledged,
+    })
+}
+
+/// Starts writes at a steady rate until one is acknowledged, since a server may hold a request far
+/// longer than the election takes. Returns that time, and all services acknowledged within
+/// [`MARGIN`].
+async fn write_until_acknowledged(
+    servers: [SocketAddr; 2],
+    round: usize,
+) -> (Duration, Vec<String>) {
+    let write = async |number: usize| {
+        let service = format!("kill-{round}-{number}");
+        let mut connection = Connection::open(servers[number % 2]).await?;
+        connection
+            .put(
+                CATALOG_REGISTER,
+                registration(&service, number % node_count()),
+            )
+            .await?;
+        anyhow::Ok(service)
+    };
+    let (start, mut writes, mut started) = (monotonic(), FuturesUnordered::new(), 0);
+    let mut ticks = tokio::time::interval(WRITE_INTERVAL);
+    let mut acknowledged = Vec::new();
+    while acknowledged.is_empty() {
+        tokio::select! {
+            _ = ticks.tick(), if writes.len() < MAX_WRITES_IN_FLIGHT => {
+                writes.extend([write(started), write(started + 1)]);
+                started += 2;
+            }
+            // Errors are expected while there is no leader.
+            Some(result) = writes.next() => acknowledged.extend(result),
+        }
+    }
+    let outage = start.elapsed();
+    let end = herald::clock::now() + MARGIN;
+    while let Ok(Some(result)) = tokio::time::timeout_at(end, writes.next()).await {
+        acknowledged.extend(result);
+    }
+    tokio::time::sleep_until(end).await;
+    (outage, acknowledged)
+}

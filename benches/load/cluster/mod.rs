@@ -1,0 +1,264 @@
+//! Measurements of whole clusters. Servers store their data on a real disk, and share all cores
+//! with each other and with the load, so CPU bounds the rates.
+
+pub(crate) mod clients;
+pub(crate) mod deaths;
+mod detection;
+pub(crate) mod forwarding;
+pub(crate) mod idle;
+pub(crate) mod keys;
+pub(crate) mod kills;
+pub(crate) mod registrations;
+pub(crate) mod restart;
+pub(crate) mod storm;
+mod traffic;
+pub(crate) mod visible;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use futures_util::future::try_join_all;
+use herald_testkit::Signal;
+use itertools::Itertools;
+use serde_json::json;
+
+use crate::agent::{Agent, Launch};
+use crate::bench::{Bench, Program, size};
+use crate::time::{CONVERGENCE, eventually, retry};
+
+/// The agents of one datacenter.
+struct Cluster {
+    /// Its column in tables.
+    name: &'static str,
+    servers: Vec<Agent>,
+    clients: Vec<Agent>,
+}
+
+/// The number of nodes over which registrations are spread.
+fn node_count() -> usize {
+    size(100, 10)
+}
+
+/// The name of client agent `number`, and of its service.
+fn client_name(number: usize) -> String {
+    format!("c{number}")
+}
+
+impl Cluster {
+    /// Starts `count` servers, and waits until they have a leader.
+    async fn start(bench: &Bench, program: &Program, count: usize) -> Result<Self> {
+        let ips = (0..count).map(|_| bench.new_address()).collect_vec();
+        let expect = format!("-bootstrap-expect={count}");
+        let mut servers = Vec::new();
+        for (number, &ip) in (1..).zip(&ips) {
+            let mut launch = Launch::new(&format!("s{number}"), &["-server", &expect]);
+            let others = ips.iter().filter(|other| **other != ip);
+            launch
+                .flags
+                .extend(others.map(|other| format!("-retry-join={other}")));
+            launch.ip = Some(ip);
+            servers.push(Agent::spawn(bench, program, launch)?);
+        }
+        let cluster = Self::of(program, servers);
+        cluster.leader_index().await?;
+        Ok(cluster)
+    }
+
+    /// Starts three servers of each program. All start at once, since an election takes seconds.
+    async fn start_each(bench: &Bench, programs: &[&Program]) -> Result<Vec<Self>> {
+        try_join_all(
+            programs
+                .iter()
+                .map(|program| Self::start(bench, program, 3)),
+        )
+        .await
+    }
+
+    fn of(program: &Program, servers: Vec<Agent>) -> Self {
+        Self {
+            name: program.name,
+            servers,
+            clients: Vec::new(),
+        }
+    }
+
+    /// Starts the next client agent with an instance of each of `services`, without waiting for it.
+    fn add_client(&mut self, bench: &Bench, program: &Program, services: &[String]) -> Result<()> {
+        let mut launch = Launch::new(&client_name(self.clients.len()), &[]);
+        for server in &self.servers {
+            launch.flags.push(format!("-retry-join={}", server.ip));
+        }
+        for name in services {
+            launch.flags.push(format!(
+                "-hcl=services = [{{ name = {name:?}, port = 80 }}]"
+            ));
+        }
+        self.clients.push(Agent::spawn(bench, program, launch)?);
+        Ok(())
+    }
+
+    /// Starts `count` client agents, each with a service of its own name. Waits until every server
+    /// has these in DNS and every agent sees all others alive; the caller sets the timeout.
+    async fn join_clients(&mut self, bench: &Bench, program: &Program, count: usize) -> Result<()> {
+        for number in 0..count {
+            self.add_client(bench, program, &[client_name(number)])?;
+        }
+        for client in &self.clients {
+            self.wait_for_service(&client.name).await?;
+        }
+        let expected = self.servers.len() + count;
+        for agent in self.servers.iter().chain(&self.clients) {
+            let knows_all = async || {
+                let members = agent.list("/v1/agent/members").await?;
+                let alive = members.iter().filter(|it| it["Status"] == 1).count();
+                ensure!(
+                    alive == expected,
+                    "{} sees {alive} of {expected} members",
+                    agent.name
+                );
+                Ok(())
+            };
+            retry(5 * CONVERGENCE, Duration::from_millis(200), knows_all).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until all servers agree on the leader and count each other as voters.
+    async fn leader_index(&self) -> Result<usize> {
+        let agreed = eventually(async || {
+            let mut leaders = Vec::new();
+            for server in &self.servers {
+                let voters = server.list("/v1/status/peers").await?.len();
+                ensure!(
+                    voters == self.servers.len(),
+                    "{} knows {voters} voters",
+                    server.name
+                );
+                leaders.push(server.get("/v1/status/leader").await?);
+            }
+            let is_leader =
+                |server: &Agent| leaders.iter().all(|it| *it == server.rpc().to_string());
+            let index = self.servers.iter().position(is_leader);
+            index.with_context(|| format!("the servers name these leaders: {leaders:?}"))
+        });
+        agreed.await.with_context(|| {
+            let log = |it: &Agent| format!("--- {}\n{}", it.name, it.daemon.log_tail());
+            format!(
+                "{} has no leader\n{}",
+                self.name,
+                self.servers.iter().map(log).join("\n")
+            )
+        })
+    }
+
+    async fn leader(&self) -> Result<&Agent> {
+        Ok(&self.servers[self.leader_index().await?])
+    }
+
+    /// Waits until every server has the only instance of `service` in DNS.
+    async fn wait_for_service(&self, service: &str) -> Result<()> {
+        for server in &self.servers {
+            let known = server
+                .daemon
+                .wait_until(async || server.expect_addresses(service, 1).await);
+            known.await.context(self.name)?;
+        }
+        Ok(())
+    }
+
+    /// Waits until every server has each of the `acknowledged` services, with a passing check.
+    async fn verify(&self, acknowledged: &BTreeSet<String>) -> Result<()> {
+        for server in &self.servers {
+            let has_all = async || {
+                let checks = server.list("/v1/health/state/passing?stale").await?;
+                let passing = checks.iter().filter_map(|it| it["ServiceID"].as_str());
+                let passing: BTreeSet<_> = passing.collect();
+                let services = keys(server, CATALOG_SERVICES).await?;
+                let is_there =
+                    |id: &&String| services.contains(*id) && passing.contains(id.as_str());
+                let lost = acknowledged.len() - acknowledged.iter().filter(is_there).count();
+                ensure!(
+                    lost == 0,
+                    "{} has lost {lost} acknowledged services",
+                    server.name
+                );
+                Ok(())
+            };
+            wait_for_catalog(has_all).await.context(self.name)?;
+        }
+        Ok(())
+    }
+
+    /// Deregisters the nodes of [`crate::agent::registration`], and waits until no server has a
+    /// service whose name starts with `prefix`.
+    async fn clear(&self, prefix: &str) -> Result<()> {
+        // The load before may have cost the cluster its leader.
+        let deregister = async || {
+            let mut connection = self.leader().await?.connect().await?;
+            for node in 0..node_count() {
+                let body = json!({"Node": format!("node-{node}")});
+                connection
+                    .put("/v1/catalog/deregister", body.to_string())
+                    .await?;
+            }
+            Ok(())
+        };
+        eventually(deregister).await?;
+        for server in &self.servers {
+            wait_until_gone(server, CATALOG_SERVICES, prefix).await?;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        // Signal all clients first: on a busy machine each is slow to exit while the others run.
+        for client in self
+            .clients
+            .iter()
+            .filter(|it| it.daemon.process.is_running())
+        {
+            drop(client.daemon.process.signal(Signal::SIGKILL));
+        }
+    }
+}
+
+/// The services that a server has, whoever leads.
+const CATALOG_SERVICES: &str = "/v1/catalog/services?stale";
+
+/// Reads the keys of a JSON object.
+async fn keys(agent: &Agent, path: &str) -> Result<BTreeSet<String>> {
+    let response = agent.get(path).await?;
+    let object = response
+        .as_object()
+        .context("the response is not an object")?;
+    Ok(object.keys().cloned().collect())
+}
+
+/// Waits until the object at `path` has no key that starts with `prefix`.
+async fn wait_until_gone(agent: &Agent, path: &str, prefix: &str) -> Result<()> {
+    wait_for_catalog(async || {
+        let keys = keys(agent, path).await?;
+        let left = keys.iter().filter(|key| key.starts_with(prefix)).count();
+        ensure!(
+            left == 0,
+            "{}{path} still has {left} deregistered services",
+            agent.http()
+        );
+        Ok(())
+    })
+    .await
+}
+
+/// Polls slowly, since each attempt reads a whole catalog. The timeout allows for the minute
+/// between two of an agent's full syncs.
+async fn wait_for_catalog(attempt: impl AsyncFnMut() -> Result<()>) -> Result<()> {
+    retry(
+        Duration::from_secs(150),
+        Duration::from_millis(200),
+        attempt,
+    )
+    .await
+}

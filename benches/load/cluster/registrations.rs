@@ -1,0 +1,234 @@
+//! Registrations per second of new services, each with a passing check, over persistent
+//! connections.
+//!
+//! Every round starts with an empty catalog, and fails unless every server then has everything that
+//! was acknowledged. An agent may acknowledge first and update the catalog later, so CPU is counted
+//! until the servers are idle.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+
+use super::{CATALOG_SERVICES, Cluster, keys, node_count, wait_until_gone};
+use crate::agent::{Agent, CATALOG_REGISTER, Launch, connect, registration, wait_until_idle};
+use crate::bench::{Bench, size};
+use crate::http::Connection;
+use crate::rounds::interleave;
+use crate::stats::{micros_each, per_second, percent_of_core};
+use crate::table::Table;
+use crate::throughput::{Throughput, drive, during};
+use crate::time::seconds;
+
+const AGENT_SERVICES: &str = "/v1/agent/services";
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// Measure only this case
+    #[arg(long)]
+    case: Option<Case>,
+    /// Rounds
+    #[arg(long, default_value_t = size(5, 1))]
+    rounds: usize,
+    /// Seconds of each load
+    #[arg(long = "seconds", value_parser = seconds, default_value = size("5", "0.2"))]
+    time: Duration,
+    /// End a load at one agent after this many services; an agent takes 20,000 at most
+    #[arg(long, default_value_t = 20_000)]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=20_000))]
+    count: u16,
+}
+
+#[derive(Clone, Copy, PartialEq, clap::ValueEnum)]
+enum Case {
+    /// /v1/catalog/register at three servers, over 1, 64 and 512 connections
+    Cluster,
+    /// /v1/agent/service/register at one agent with -dev on one core, over 1 and 64 connections
+    Agent,
+}
+
+struct Sample {
+    load: Throughput,
+    /// Server CPU including deferred work.
+    total_cpu: Duration,
+    acknowledged: usize,
+    /// Acknowledged services that the catalog lacked when the last one was acknowledged.
+    pending: usize,
+}
+
+pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
+    let programs = bench.programs()?;
+    if options.case != Some(Case::Agent) {
+        let clusters = Cluster::start_each(bench, &programs).await?;
+        compare(options, Case::Cluster, clusters).await?;
+    }
+    // This case comes last, since the load stays pinned.
+    if options.case != Some(Case::Cluster) {
+        bench.pin_load()?;
+        let mut clusters = Vec::new();
+        for program in programs {
+            let launch = Launch::new("bench", &["-dev"]).pinned(bench);
+            let agent = Agent::start_single(bench, program, launch).await?;
+            clusters.push(Cluster::of(program, vec![agent]));
+        }
+        compare(options, Case::Agent, clusters).await?;
+    }
+    Ok(())
+}
+
+async fn compare(options: &Options, case: Case, mut clusters: Vec<Cluster>) -> Result<()> {
+    let (title, connection_counts): (_, &[usize]) = match case {
+        Case::Cluster => ("at three servers", &[1, 64, 512]),
+        Case::Agent => ("at one agent", &[1, 64]),
+    };
+    let mut table = Table::new(title, clusters.iter().map(|it| it.name));
+    for &connections in connection_counts {
+        let measure = async |cluster: &mut Cluster, round| {
+            let prefix = format!("web-{connections}-{round}");
+            match case {
+                Case::Cluster => measure_cluster(options, cluster, connections, &prefix).await,
+                Case::Agent => measure_agent(options, cluster, connections, &prefix).await,
+            }
+        };
+        let results = interleave(options.rounds, &mut clusters, measure).await?;
+        let title = format!("{connections} at a time: registrations/s");
+        table.median(title, &results, |it| {
+            per_second(it.acknowledged, it.load.elapsed)
+        });
+        table.latencies("… latency", &results, |it| &it.load.latencies);
+        table.median("… CPU of all servers for each, µs", &results, |it| {
+            micros_each(it.total_cpu, it.acknowledged)
+        });
+        table.median("… servers, % of a core", &results, |it| {
+            percent_of_core(it.load.server_cpu, it.load.elapsed)
+        });
+        table.median("… load, % of a core", &results, |it| {
+            percent_of_core(it.load.load_cpu, it.load.elapsed)
+        });
+        match case {
+            Case::Cluster => table.sum("… not acknowledged", &results, |it| {
+                it.load.latencies.len() - it.acknowledged
+            }),
+            Case::Agent => table.fraction(
+                "… not in the catalog at the last response",
+                &results,
+                |it| (it.pending, it.acknowledged),
+            ),
+        };
+        // A lost registration has failed the round already.
+        table
+            .fraction("… acknowledged and lost", &results, |it| {
+                (0, it.acknowledged)
+            })
+            .bar("0");
+    }
+    table.print();
+    Ok(())
+}
+
+async fn measure_cluster(
+    options: &Options,
+    cluster: &Cluster,
+    connections: usize,
+    prefix: &str,
+) -> Result<Sample> {
+    cluster.leader().await?;
+    let connections = connect(&cluster.servers, connections).await?;
+    let cpu = wait_until_idle(&cluster.servers).await?;
+    let (load, acknowledged) = register(cluster, connections, prefix, during(options.time)).await?;
+    let total_cpu = wait_until_idle(&cluster.servers).await?.saturating_sub(cpu);
+    cluster.verify(&acknowledged).await?;
+    cluster.clear(prefix).await?;
+    Ok(Sample {
+        load,
+        total_cpu,
+        acknowledged: acknowledged.len(),
+        pending: 0,
+    })
+}
+
+/// Writes to the catalog while `proceed` holds, and returns the services that were acknowledged.
+pub(super) async fn register(
+    cluster: &Cluster,
+    connections: Vec<Connection>,
+    prefix: &str,
+    proceed: impl Fn(usize) -> bool,
+) -> Result<(Throughput, BTreeSet<String>)> {
+    let (acknowledged, has_failed) = (RefCell::new(BTreeSet::new()), Cell::new(false));
+    let nodes = node_count();
+    let request = async |connection: &mut Connection, number| {
+        let service = format!("{prefix}-{number}");
+        let body = registration(&service, number % nodes);
+        let Err(error) = connection.put(CATALOG_REGISTER, body).await else {
+            acknowledged.borrow_mut().insert(service);
+            return Ok(());
+        };
+        // An overloaded cluster may lose its leader. That is a result, not an error of the run.
+        if !has_failed.replace(true) {
+            eprintln!("{}: not acknowledged: {error:#}", cluster.name);
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+        connection.reconnect().await
+    };
+    let load = Throughput::measure(&cluster.servers, drive(connections, proceed, request)).await?;
+    Ok((load, acknowledged.take()))
+}
+
+async fn measure_agent(
+    options: &Options,
+    cluster: &Cluster,
+    connections: usize,
+    prefix: &str,
+) -> Result<Sample> {
+    let (agents, agent) = (&cluster.servers, &cluster.servers[0]);
+    let id = |number: usize| format!("{prefix}-{number}");
+    let register = async |connection: &mut Connection, number| {
+        let (id, check) = (id(number), json!({"TTL": "30m", "Status": "passing"}));
+        let body = json!({"ID": id, "Name": id, "Port": 8080, "Tags": ["bench"], "Check": check});
+        connection
+            .put("/v1/agent/service/register", body.to_string())
+            .await
+    };
+    let connections = connect(agents, connections).await?;
+    let cpu = wait_until_idle(agents).await?;
+    let has_time = during(options.time);
+    let proceed = |number| number < options.count.into() && has_time(number);
+    let load = Throughput::measure(agents, drive(connections, proceed, register)).await?;
+    // This one read costs little beside all the registrations.
+    let in_catalog = keys(agent, CATALOG_SERVICES).await?;
+    let total_cpu = wait_until_idle(agents).await?.saturating_sub(cpu);
+
+    let count = load.latencies.len();
+    let acknowledged: BTreeSet<_> = (0..count).map(id).collect();
+    let is_complete = keys(agent, AGENT_SERVICES)
+        .await?
+        .is_superset(&acknowledged);
+    ensure!(
+        is_complete,
+        "{}: the agent has lost acknowledged services",
+        cluster.name
+    );
+    cluster.verify(&acknowledged).await?;
+
+    let deregister = async |connection: &mut Connection, number| {
+        let path = format!("/v1/agent/service/deregister/{}", id(number));
+        connection.put(&path, String::new()).await
+    };
+    drive(
+        connect(agents, 64).await?,
+        |number| number < count,
+        deregister,
+    )
+    .await?;
+    for path in [AGENT_SERVICES, CATALOG_SERVICES] {
+        wait_until_gone(agent, path, prefix).await?;
+    }
+    Ok(Sample {
+        load,
+        total_cpu,
+        acknowledged: count,
+        pending: acknowledged.difference(&in_catalog).count(),
+    })
+}

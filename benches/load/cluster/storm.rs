@@ -1,0 +1,54 @@
+//! The time until client agents that start at once are in DNS on all servers, and all know each
+//! other.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use herald::clock::monotonic;
+
+use super::Cluster;
+use crate::bench::{Bench, Program, size};
+use crate::rounds::interleave;
+use crate::table::Table;
+use crate::time::scaled;
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// Rounds, each with a new cluster
+    #[arg(long, default_value_t = size(5, 1))]
+    rounds: usize,
+    /// Client agents
+    #[arg(long, default_value_t = size(50, 3))]
+    agents: usize,
+}
+
+pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
+    // A round is abandoned after this time, and counts with it.
+    let limit = scaled(Duration::from_secs(60));
+    let measure = async |program: &mut &Program, _| {
+        let mut cluster = Cluster::start(bench, program, 3).await?;
+        let start = monotonic();
+        let joined = cluster.join_clients(bench, program, options.agents);
+        match tokio::time::timeout(limit, joined).await {
+            Ok(result) => result?,
+            Err(_) => ensure!(!bench.smoke, "{}: the agents have not joined", program.name),
+        }
+        Ok(start.elapsed().min(limit))
+    };
+    let mut programs = bench.programs()?;
+    let results = interleave(options.rounds, &mut programs, measure).await?;
+
+    let title = format!(
+        "{} agents at once, {} rounds",
+        options.agents, options.rounds
+    );
+    let mut table = Table::new(title, programs.iter().map(|it| it.name));
+    let cells = results.iter().map(|it| it.median_and_range(|time| *time));
+    table
+        .row("in DNS and known to all: median (range)", cells)
+        .bar("<= 25 s");
+    let title = format!("rounds abandoned after {limit:?}");
+    table.sum(title, &results, |time| usize::from(*time == limit));
+    table.print();
+    Ok(())
+}

@@ -1,0 +1,32 @@
+//! Counts the TCP payload between client agents and port 8300 of their servers.
+
+use std::collections::{HashMap, HashSet};
+
+use anyhow::Result;
+
+use crate::agent::Agent;
+use crate::daemon::{number_after, output};
+
+/// The bytes that each connection had carried at the last reading, by its two addresses.
+#[derive(Default)]
+pub(super) struct Traffic(HashMap<String, u64>);
+
+impl Traffic {
+    /// Returns the bytes that `clients` have sent and received since the previous call.
+    pub(super) fn advance(&mut self, clients: &[Agent]) -> Result<u64> {
+        let processes = clients.iter().map(|it| u64::from(it.daemon.process.id()));
+        let processes: HashSet<_> = processes.collect();
+        let (previous, mut growth) = (std::mem::take(&mut self.0), 0);
+        for line in output(&["ss", "-HOtinp", "dport = :8300"])?.lines() {
+            // ss omits counters that are zero.
+            let number = |key| number_after(key, line).unwrap_or(0);
+            if processes.contains(&number("pid=")) {
+                let addresses: String = line.split_whitespace().skip(3).take(2).collect();
+                let bytes = number("bytes_sent:") + number("bytes_received:");
+                growth += bytes.saturating_sub(*previous.get(&addresses).unwrap_or(&0));
+                self.0.insert(addresses, bytes);
+            }
+        }
+        Ok(growth)
+    }
+}

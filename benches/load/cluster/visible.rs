@@ -1,0 +1,115 @@
+//! The time from the acknowledgement of a registration until it is in DNS, at the server that
+//! acknowledged it and at all three. Each server is polled without a pause.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use anyhow::Result;
+use futures_util::future::try_join_all;
+use herald::clock::monotonic;
+
+use super::registrations::register;
+use super::{Cluster, node_count};
+use crate::agent::{Agent, CATALOG_REGISTER, connect, registration, wait_until_idle};
+use crate::bench::{Bench, size};
+use crate::rounds::interleave;
+use crate::stats::Latencies;
+use crate::table::Table;
+use crate::time::retry;
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// Rounds
+    #[arg(long, default_value_t = size(5, 1))]
+    rounds: usize,
+    /// Registrations timed in each round
+    #[arg(long, default_value_t = size(100, 3))]
+    samples: usize,
+}
+
+#[derive(Default)]
+struct Delays {
+    all_servers: Latencies,
+    acknowledging_server: Latencies,
+    /// Registrations that were missing from the acknowledging server's first response.
+    stale: usize,
+}
+
+pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
+    let mut clusters = Cluster::start_each(bench, &bench.programs()?).await?;
+    let mut table = Table::new(
+        "acknowledged, then in DNS",
+        clusters.iter().map(|it| it.name),
+    );
+    for others in [0, size(64, 6)] {
+        let measure = async |cluster: &mut Cluster, round| {
+            measure(
+                cluster,
+                &format!("visible-{others}-{round}"),
+                options.samples,
+                others,
+            )
+            .await
+        };
+        let results = interleave(options.rounds, &mut clusters, measure).await?;
+        let title = format!("while {others} others register, on all three");
+        table
+            .latencies(title, &results, |it| &it.all_servers)
+            .bar("<= 20 ms");
+        table.latencies("… on the server that acknowledged", &results, |it| {
+            &it.acknowledging_server
+        });
+        let stale = |it: &Delays| (it.stale, it.all_servers.len());
+        table
+            .fraction("… not at once on that server", &results, stale)
+            .bar("0");
+    }
+    table.print();
+    Ok(())
+}
+
+/// Times `samples` registrations while `others` connections register as fast as they can.
+async fn measure(cluster: &Cluster, prefix: &str, samples: usize, others: usize) -> Result<Delays> {
+    cluster.leader().await?;
+    wait_until_idle(&cluster.servers).await?;
+    let (connections, is_done) = (connect(&cluster.servers, others).await?, Cell::new(false));
+    let other_prefix = format!("{prefix}-other");
+    let background = register(cluster, connections, &other_prefix, |_| !is_done.get());
+    let sampling = async {
+        let delays = sample(&cluster.servers, prefix, samples).await;
+        is_done.set(true);
+        delays
+    };
+    let (delays, _) = tokio::try_join!(sampling, background)?;
+    cluster.clear(prefix).await?;
+    Ok(delays)
+}
+
+/// Registers one service after another, each at the next server.
+async fn sample(servers: &[Agent], prefix: &str, samples: usize) -> Result<Delays> {
+    let mut connections = connect(servers, servers.len()).await?;
+    let mut delays = Delays::default();
+    for number in 0..samples {
+        let (service, target) = (format!("{prefix}-{number}"), number % servers.len());
+        let body = registration(&service, number % node_count());
+        connections[target].put(CATALOG_REGISTER, body).await?;
+        let acknowledged = monotonic();
+        let polls = servers.iter().map(async |server| {
+            let mut queries = 0;
+            let is_visible = async || {
+                queries += 1;
+                server.expect_addresses(&service, 1).await
+            };
+            retry(TIMEOUT, Duration::ZERO, is_visible).await?;
+            anyhow::Ok((acknowledged.elapsed(), queries))
+        });
+        let polls = try_join_all(polls).await?;
+        delays.all_servers.push(acknowledged.elapsed());
+        let (delay, queries) = polls[target];
+        delays.acknowledging_server.push(delay);
+        delays.stale += usize::from(queries > 1);
+    }
+    Ok(delays)
+}

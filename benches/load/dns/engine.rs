@@ -1,0 +1,219 @@
+//! herald's DNS engine without the rest of an agent, in a child process: `load serve IP MODE`.
+//!
+//! The child answers DNS on port 8600 with one worker. Once it is ready it accepts one control
+//! connection, on which it reads commands and writes replies, a line each. It exits when that
+//! closes.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::num::NonZeroUsize;
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use herald::clock::monotonic;
+use herald::dns::{self, Config, Handle, Handler, ReceivedQuery, Reply, Responder, StaticZones};
+use herald::metrics::Metrics;
+use herald::store::{Reader, Writer, open_server};
+use herald::task::Tasks;
+use herald::types::Status;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::bench::Bench;
+use crate::daemon::{Daemon, taskset};
+use crate::support;
+
+const DNS_PORT: u16 = 8600;
+const CONTROL_PORT: u16 = 8601;
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    ip: Ipv4Addr,
+    /// A `Mode` in JSON
+    mode: String,
+}
+
+/// What answers the queries.
+#[derive(Clone, Copy, Deserialize, Serialize)]
+pub(crate) enum Mode {
+    /// The real responder, with one instance of `web` on the node `n1`.
+    Single,
+    /// The real responder, with `instances` each of `service-0`, `service-1` and so on.
+    Filled {
+        services: usize,
+        instances: usize,
+        nodes: usize,
+    },
+    /// The engine with a handler that only sets the response bit.
+    Identity,
+    /// No engine: one receive and one send for each datagram.
+    Echo,
+}
+
+impl Mode {
+    /// A filled catalog with a node for each instance, up to 10,000 nodes.
+    pub(crate) fn filled(services: usize, instances: usize) -> Self {
+        Self::Filled {
+            services,
+            instances,
+            nodes: (services * instances).min(10_000),
+        }
+    }
+}
+
+/// What has become of the queries since the previous reading.
+#[derive(Deserialize, Serialize)]
+pub(crate) struct Outcomes {
+    pub(crate) answered: usize,
+    pub(crate) shed: usize,
+    pub(crate) kernel_dropped: usize,
+}
+
+/// The parent's handle of the child.
+pub(crate) struct Engine {
+    pub(crate) address: SocketAddr,
+    pub(crate) daemon: Daemon,
+    control: BufReader<TcpStream>,
+}
+
+impl Engine {
+    /// Starts this program as the engine, on the server's core.
+    pub(crate) async fn start(bench: &Bench, mode: Mode) -> Result<Self> {
+        let mut command = taskset(bench);
+        command.push(std::env::current_exe()?.display().to_string());
+        Self::start_with(bench, command, mode).await
+    }
+
+    /// Starts the engine with `command`, which ends in the path of some build of this program.
+    pub(crate) async fn start_with(
+        bench: &Bench,
+        mut command: Vec<String>,
+        mode: Mode,
+    ) -> Result<Self> {
+        let ip = bench.new_address();
+        command.extend(["serve".to_owned(), ip.to_string(), json!(mode).to_string()]);
+        let daemon = Daemon::spawn(bench, command)?;
+        let control = daemon.wait_until(async || Ok(TcpStream::connect((ip, CONTROL_PORT))?));
+        let control = control.await?;
+        Ok(Self {
+            address: (ip, DNS_PORT).into(),
+            daemon,
+            control: BufReader::new(control),
+        })
+    }
+
+    pub(crate) fn take_outcomes(&mut self) -> Result<Outcomes> {
+        self.request("outcomes")
+    }
+
+    /// Fails or recovers the first node, and returns how long the change took to be published.
+    pub(crate) fn set_node_failing(&mut self, is_failing: bool) -> Result<Duration> {
+        self.request(if is_failing { "fail" } else { "recover" })
+    }
+
+    fn request<T: DeserializeOwned>(&mut self, command: &str) -> Result<T> {
+        let mut line = String::new();
+        // One write, or Nagle's algorithm would delay the rest.
+        self.control
+            .get_mut()
+            .write_all(format!("{command}\n").as_bytes())?;
+        self.control.read_line(&mut line)?;
+        Ok(serde_json::from_str(&line)?)
+    }
+}
+
+/// Runs the child.
+pub(crate) fn serve(options: &Options) -> Result<()> {
+    let runtime = tokio::runtime::Runtime::new()?;
+    let _entered = runtime.enter();
+    let config = Config {
+        addresses: vec![options.ip.into()],
+        port: DNS_PORT,
+        workers: Some(NonZeroUsize::MIN),
+        ..Config::default()
+    };
+    let (zones, metrics, tasks) = (StaticZones::none(), Metrics::new(), Tasks::new());
+    let (mut writer, reader) = open_server();
+    let mode = serde_json::from_str(&options.mode)?;
+    match mode {
+        Mode::Single => support::apply(&mut writer, [support::register_web()]),
+        Mode::Filled {
+            services,
+            instances,
+            nodes,
+        } => support::fill(&mut writer, nodes, services, instances),
+        Mode::Identity => {}
+        Mode::Echo => return echo(options.ip),
+    }
+    let handle = if let Mode::Identity = mode {
+        dns::start(&config, zones, || Identity, &metrics, &tasks)?
+    } else {
+        let sources = sources(reader)?;
+        let new_responder = move || Responder::new(sources.clone());
+        dns::start(&config, zones, new_responder, &metrics, &tasks)?
+    };
+    control(options.ip, &handle, &mut writer)
+}
+
+fn sources(catalog: Reader) -> Result<dns::Sources> {
+    let mut options = dns::Options::new("dc1".parse()?, "n1".parse()?);
+    options.enable_additional_node_meta_txt = false;
+    Ok(support::dns_sources(catalog, options))
+}
+
+fn control(ip: Ipv4Addr, handle: &Handle, writer: &mut Writer) -> Result<()> {
+    let (stream, _) = TcpListener::bind((ip, CONTROL_PORT))?.accept()?;
+    let mut previous = handle.totals();
+    for command in BufReader::new(&stream).lines() {
+        let reply: Value = match command?.as_str() {
+            "outcomes" => {
+                let totals = handle.totals();
+                let outcomes = Outcomes {
+                    answered: (totals.answered - previous.answered) as usize,
+                    shed: (totals.shed - previous.shed) as usize,
+                    kernel_dropped: (totals.kernel_dropped - previous.kernel_dropped) as usize,
+                };
+                previous = totals;
+                json!(outcomes)
+            }
+            "fail" => json!(set_node_status(writer, Status::Critical)),
+            "recover" => json!(set_node_status(writer, Status::Passing)),
+            unknown => bail!("unknown command {unknown:?}"),
+        };
+        (&stream).write_all(format!("{reply}\n").as_bytes())?;
+    }
+    Ok(())
+}
+
+fn set_node_status(writer: &mut Writer, status: Status) -> Duration {
+    let start = monotonic();
+    support::apply(writer, [support::set_node_status(0, status)]);
+    start.elapsed()
+}
+
+struct Identity;
+
+impl Handler for Identity {
+    fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply {
+        match buffer.get_mut(2) {
+            Some(flags) if *flags & 0x80 == 0 => {
+                *flags |= 0x80;
+                Reply::Send(received.length)
+            }
+            _ => Reply::Drop,
+        }
+    }
+}
+
+/// Takes no commands, and runs until it is killed.
+fn echo(ip: Ipv4Addr) -> Result<()> {
+    let socket = UdpSocket::bind((ip, DNS_PORT))?;
+    let _control = TcpListener::bind((ip, CONTROL_PORT))?;
+    let mut buffer = vec![0; 65_535];
+    loop {
+        let (length, source) = socket.recv_from(&mut buffer)?;
+        buffer[2] |= 0x80;
+        socket.send_to(&buffer[..length], source)?;
+    }
+}

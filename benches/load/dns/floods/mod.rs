@@ -1,0 +1,271 @@
+//! DNS over UDP at half of its saturation rate, first alone and then while the agent is flooded.
+//!
+//! The agent is the only server of its cluster, with its log on disk and one core for all threads.
+//! All loads share the other core. The measured load sleeps between its sends, and the floods of
+//! `streams` run only while it sleeps, so they cannot delay it.
+
+mod recursor;
+mod streams;
+
+use std::net::UdpSocket;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use herald::clock::monotonic;
+use serde_json::json;
+use tokio_util::sync::CancellationToken;
+
+use super::QUESTION;
+use super::generator::{Counts, Generator};
+use crate::agent::{Agent, Launch};
+use crate::bench::{Bench, size};
+use crate::daemon::number_after;
+use crate::stats::{per_second, percent_of_core};
+use crate::table::Table;
+use crate::time::seconds;
+
+/// The measured load's share of the saturation rate.
+const MEASURED_SHARE: f64 = 0.5;
+/// The share of queries for outside names. They use the same queue as the measured ones, so without
+/// a bound they would only repeat `saturation`.
+const OUTSIDE_SHARE: f64 = 0.1;
+/// The time for the floods to open their connections and to use up the recursor's permits.
+const WARM_UP: Duration = Duration::from_millis(500);
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// Seconds without floods, and seconds with them
+    #[arg(long = "seconds", value_parser = seconds, default_value = size("30", "1"))]
+    time: Duration,
+    /// The floods to run
+    #[arg(long, value_delimiter = ',', default_value = "tcp,http,rpc,recursor")]
+    floods: Vec<Flood>,
+    /// More configuration for the agent, such as `dns_config { worker_priority = 0 }`
+    #[arg(long)]
+    hcl: Option<String>,
+}
+
+#[derive(Clone, Copy, PartialEq, clap::ValueEnum)]
+enum Flood {
+    /// DNS over TCP
+    Tcp,
+    /// Reads and registrations over HTTP
+    Http,
+    /// Reads and registrations over the agent RPC
+    Rpc,
+    /// Outside names for a recursor that never responds
+    Recursor,
+}
+
+/// The outcomes of one kind of flooding request.
+#[derive(Default)]
+struct Tally {
+    name: &'static str,
+    succeeded: usize,
+    failed: usize,
+    first_error: Option<String>,
+    elapsed: Duration,
+}
+
+impl Tally {
+    fn new(name: &'static str) -> Self {
+        Self {
+            name,
+            ..Self::default()
+        }
+    }
+
+    fn fail(&mut self, count: usize, error: impl FnOnce() -> String) {
+        self.failed += count;
+        if count > 0 {
+            self.first_error.get_or_insert_with(error);
+        }
+    }
+}
+
+/// One period of the measured load.
+struct Phase {
+    counts: Counts,
+    agent_cpu: Duration,
+    elapsed: Duration,
+    before: Counters,
+    after: Counters,
+}
+
+/// Counters that only grow.
+struct Counters {
+    agent_shed: u64,
+    agent_drops: u64,
+    load_drops: usize,
+    /// Ticks that the host of a virtual machine has given to others.
+    stolen_ticks: u64,
+    all_ticks: u64,
+}
+
+pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
+    bench.pin_load()?;
+    // Bound but never answered, so the kernel sends no ICMP error either.
+    let recursor = UdpSocket::bind((bench.new_address(), 0))?;
+    let recursor_flag = format!("-recursor={}", recursor.local_addr()?);
+    let mut launch = Launch::new("bench", &["-server", "-bootstrap", &recursor_flag]).pinned(bench);
+    launch
+        .flags
+        .extend(options.hcl.iter().map(|hcl| format!("-hcl={hcl}")));
+    let agent = Agent::start_single(bench, &bench.herald, launch).await?;
+    let instance = |node| {
+        let service = json!({"Service": "web", "Port": 8_080});
+        let (name, address) = (format!("node-{node}"), format!("10.0.1.{node}"));
+        json!({"Node": name, "Address": address, "Service": service})
+    };
+    agent.register_all(3, instance).await?;
+
+    let mut generator = Generator::new(agent.dns(), QUESTION)?;
+    // After one stall the agent sheds and a closed loop runs far too slowly, so take the best
+    // round.
+    let mut saturation = 0.0_f64;
+    for _ in 0..size(5, 2) {
+        let time = options.time.min(Duration::from_secs(10)) / 5;
+        saturation = saturation.max(generator.saturation_rate(time)?);
+    }
+    println!("Saturation: {saturation:.0} responses/s.");
+    let rate = MEASURED_SHARE * saturation;
+    let quiet = measure(&agent, &mut generator, rate, options.time).await?;
+
+    let stop = CancellationToken::new();
+    // On a busy machine, a thread that yields to all others would never run.
+    let mut threads = vec![streams::spawn(
+        &agent,
+        &options.floods,
+        !bench.smoke,
+        stop.clone(),
+    )];
+    if options.floods.contains(&Flood::Recursor) {
+        let (dns, rate, stop) = (agent.dns(), OUTSIDE_SHARE * saturation, stop.clone());
+        threads.push(std::thread::spawn(move || {
+            recursor::flood(dns, &recursor, rate, &stop)
+        }));
+    }
+    tokio::time::sleep(WARM_UP).await;
+    let flooded = measure(&agent, &mut generator, rate, options.time).await;
+    stop.cancel();
+    let mut tallies = Vec::new();
+    for thread in threads {
+        tallies.extend(thread.join().expect("a flood does not panic")?);
+    }
+
+    print(options.time, &[quiet, flooded?], &tallies);
+    for tally in tallies {
+        // Otherwise the table would not show what it claims to.
+        let name = tally.name;
+        ensure!(
+            tally.succeeded > 0 || tally.failed == 0,
+            "every request failed: {name}"
+        );
+    }
+    Ok(())
+}
+
+async fn measure(
+    agent: &Agent,
+    generator: &mut Generator,
+    rate: f64,
+    time: Duration,
+) -> Result<Phase> {
+    let before = Counters::read(agent, generator).await?;
+    let (cpu, start, mut counts) = (agent.daemon.cpu_time()?, monotonic(), Counts::default());
+    generator.open_loop(rate, time, &mut counts)?;
+    let (agent_cpu, elapsed) = (
+        agent.daemon.cpu_time()?.saturating_sub(cpu),
+        start.elapsed(),
+    );
+    generator.drain(&mut counts);
+    Ok(Phase {
+        counts,
+        agent_cpu,
+        elapsed,
+        before,
+        after: Counters::read(agent, generator).await?,
+    })
+}
+
+impl Counters {
+    async fn read(agent: &Agent, generator: &Generator) -> Result<Self> {
+        let path = "/v1/agent/metrics?format=prometheus";
+        let response = agent.connect().await?.get(path).await?;
+        let metrics = str::from_utf8(response.body())?;
+        let metric = |name| {
+            number_after(&format!("\n{name} "), metrics)
+                .with_context(|| format!("no metric {name}"))
+        };
+        // The first line has the ticks of all cores by use. The eighth use is steal.
+        let stat = std::fs::read_to_string("/proc/stat")?;
+        let ticks = stat.split_whitespace().skip(1).take(8).map(str::parse);
+        let ticks: Vec<u64> = ticks.collect::<Result<_, _>>()?;
+        Ok(Self {
+            agent_shed: metric("herald_dns_shed_total{transport=\"udp\"}")?,
+            agent_drops: metric("herald_dns_kernel_drops_total")?,
+            load_drops: generator.kernel_drops()?,
+            stolen_ticks: ticks[7],
+            all_ticks: ticks.iter().sum(),
+        })
+    }
+}
+
+impl Phase {
+    fn growth(&self, counter: fn(&Counters) -> u64) -> u64 {
+        counter(&self.after) - counter(&self.before)
+    }
+
+    fn load_drops(&self) -> usize {
+        self.after.load_drops - self.before.load_drops
+    }
+}
+
+fn print(time: Duration, phases: &[Phase; 2], tallies: &[Tally]) {
+    let title = format!("UDP at half of saturation for {time:?}");
+    let mut table = Table::new(title, ["no floods", "floods"]);
+    let mut row = |title: &str, bar, cell: fn(&Phase) -> String| {
+        table.row(title, phases.iter().map(cell)).bar(bar);
+    };
+    row("queries/s", "", |it| {
+        format!("{:.0}", per_second(it.counts.sent, it.elapsed))
+    });
+    row("sent", "", |it| it.counts.sent.to_string());
+    row("lost by the agent", "0", |it| {
+        let arrived = it.counts.responses() + it.load_drops();
+        (it.counts.sent.cast_signed() - arrived.cast_signed()).to_string()
+    });
+    row("answered with an error", "0", |it| {
+        it.counts.errors.to_string()
+    });
+    row("latency: p50, p99, max", "p99 <= 10 ms", |it| {
+        it.counts.latencies.to_string()
+    });
+    row("agent: % of a core", "", |it| {
+        format!("{:.0}", percent_of_core(it.agent_cpu, it.elapsed))
+    });
+    row("agent: shed, including outside names", "", |it| {
+        it.growth(|it| it.agent_shed).to_string()
+    });
+    row("agent: kernel-dropped, including outside names", "", |it| {
+        it.growth(|it| it.agent_drops).to_string()
+    });
+    row("machine: % of time stolen by its host", "", |it| {
+        (100 * it.growth(|it| it.stolen_ticks) / it.growth(|it| it.all_ticks).max(1)).to_string()
+    });
+    row("load: responses dropped at its sockets", "0", |it| {
+        it.load_drops().to_string()
+    });
+    row("load: longest lag behind its schedule", "", |it| {
+        format!("{:.2?}", it.counts.max_lag)
+    });
+    table.print();
+
+    let mut table = Table::new("flood", ["succeeded", "failed", "first error"]);
+    for tally in tallies {
+        let rate = format!("{:.0}/s", per_second(tally.succeeded, tally.elapsed));
+        let error = tally.first_error.as_deref().unwrap_or_default().trim();
+        table.row(tally.name, [&rate, &tally.failed.to_string(), error]);
+    }
+    table.print();
+}

@@ -1,0 +1,60 @@
+//! Floods the agent's UDP port with distinct outside names, while its only recursor never responds.
+
+use std::net::{SocketAddr, UdpSocket};
+use std::time::Duration;
+
+use anyhow::Result;
+use herald::clock::monotonic;
+use tokio_util::sync::CancellationToken;
+
+use super::Tally;
+use crate::dns::generator::{connect, encode_query, rcode};
+use crate::time::scaled;
+
+/// The wait for the last responses. The agent gives up on its recursor after 2 s.
+const LAST_RESPONSE: Duration = Duration::from_secs(3);
+/// The RCODE that every query should get (RFC 1035 §4.1.1).
+const SERVFAIL: u8 = 2;
+
+/// Sends `rate` queries per second until `stop`, whatever comes back.
+pub(super) fn flood(
+    dns: SocketAddr,
+    recursor: &UdpSocket,
+    rate: f64,
+    stop: &CancellationToken,
+) -> Result<Vec<Tally>> {
+    let socket = connect(dns)?;
+    recursor.set_nonblocking(true)?;
+    let mut answered = Tally::new("outside names: answered with SERVFAIL");
+    let mut forwarded = Tally::new("outside names: forwarded to the silent recursor");
+    let (start, mut elapsed, mut sent, mut buffer) = (monotonic(), Duration::ZERO, 0, [0; 512]);
+    loop {
+        let outstanding = usize::saturating_sub(sent, answered.succeeded + answered.failed);
+        if !stop.is_cancelled() {
+            elapsed = start.elapsed();
+        } else if outstanding == 0 || start.elapsed() > elapsed + scaled(LAST_RESPONSE) {
+            answered.fail(outstanding, || "no response".to_owned());
+            break;
+        }
+        while sent < (elapsed.as_secs_f64() * rate) as usize {
+            socket.send(&encode_query(&format!("host-{sent}.example.com A"))?)?;
+            sent += 1;
+        }
+        while let Ok(length) = socket.recv(&mut buffer) {
+            match rcode(&buffer[..length]) {
+                Some(SERVFAIL) => answered.succeeded += 1,
+                other => answered.fail(1, || format!("a response with RCODE {other:?}")),
+            }
+        }
+        while recursor.recv(&mut buffer).is_ok() {
+            forwarded.succeeded += 1;
+        }
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    if forwarded.succeeded == 0 {
+        forwarded.fail(1, || "the agent forwarded nothing".to_owned());
+    }
+    Ok([answered, forwarded]
+        .map(|tally| Tally { elapsed, ..tally })
+        .into())
+}

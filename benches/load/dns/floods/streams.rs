@@ -1,0 +1,195 @@
+//! Floods DNS over TCP, HTTP and the agent RPC, each as fast as the agent responds.
+
+use std::cell::{Cell, RefCell};
+use std::net::SocketAddr;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use futures_util::future::join_all;
+use herald::clock::monotonic;
+use herald::task::Tasks;
+use serde_json::json;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+use tokio_util::sync::CancellationToken;
+
+use super::{Flood, Tally};
+use crate::agent::Agent;
+use crate::daemon::output;
+use crate::dns::QUESTION;
+use crate::dns::generator::{encode_query, rcode};
+use crate::http::Connection;
+use crate::rpc::client::Session;
+
+/// The queries that a pipelining client writes before it reads.
+const PIPELINE: usize = 64;
+/// The instances that registrations rewrite in turn, so that the catalog stays small.
+const INSTANCES: usize = 1_000;
+
+/// Each kind of client with its flood, its row in the table, and the number of clients.
+const CLIENTS: [(Kind, Flood, &str, usize); 6] = [
+    (
+        Kind::Pipeline,
+        Flood::Tcp,
+        "DNS over TCP: pipelined queries",
+        8,
+    ),
+    (Kind::Churn, Flood::Tcp, "DNS over TCP: new connections", 16),
+    (Kind::HttpRead, Flood::Http, "HTTP: reads", 32),
+    (Kind::HttpWrite, Flood::Http, "HTTP: registrations", 16),
+    (Kind::RpcRead, Flood::Rpc, "agent RPC: reads", 32),
+    (Kind::RpcWrite, Flood::Rpc, "agent RPC: registrations", 16),
+];
+
+#[derive(Clone, Copy)]
+enum Kind {
+    Pipeline,
+    Churn,
+    HttpRead,
+    HttpWrite,
+    RpcRead,
+    RpcWrite,
+}
+
+/// The clients of one kind.
+struct Clients {
+    kind: Kind,
+    dns: SocketAddr,
+    http: SocketAddr,
+    session: Session,
+    tally: RefCell<Tally>,
+    registrations: Cell<usize>,
+}
+
+/// Runs the clients of `floods` on one new thread until `stop`. With `is_idle_class`, the thread
+/// has the policy `SCHED_IDLE` (sched(7)), so that any other thread preempts it at once.
+pub(super) fn spawn(
+    agent: &Agent,
+    floods: &[Flood],
+    is_idle_class: bool,
+    stop: CancellationToken,
+) -> JoinHandle<Result<Vec<Tally>>> {
+    let (dns, http, rpc, floods) = (agent.dns(), agent.http(), agent.rpc(), floods.to_vec());
+    std::thread::spawn(move || {
+        if is_idle_class {
+            output(&[
+                "chrt",
+                "--idle",
+                "--pid",
+                "0",
+                &nix::unistd::gettid().to_string(),
+            ])?;
+        }
+        crate::block_on(async {
+            let tasks = Tasks::new();
+            let chosen = CLIENTS.into_iter().filter(|it| floods.contains(&it.1));
+            let running = chosen.map(|(kind, _, name, count)| {
+                let clients = Clients {
+                    kind,
+                    dns,
+                    http,
+                    session: Session::new(rpc, &tasks),
+                    tally: RefCell::new(Tally::new(name)),
+                    registrations: Cell::new(0),
+                };
+                clients.run(count, &stop)
+            });
+            Ok(join_all(running).await)
+        })
+    })
+}
+
+impl Clients {
+    async fn run(self, count: usize, stop: &CancellationToken) -> Tally {
+        let start = monotonic();
+        let clients = join_all((0..count).map(|_| self.run_client()));
+        stop.run_until_cancelled(clients).await;
+        Tally {
+            elapsed: start.elapsed(),
+            ..self.tally.take()
+        }
+    }
+
+    async fn run_client(&self) {
+        loop {
+            if let Err(error) = self.use_connection().await {
+                self.tally.borrow_mut().fail(1, || format!("{error:#}"));
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        }
+    }
+
+    /// Sends requests over one connection until it fails. A churning client sends only one.
+    async fn use_connection(&self) -> Result<()> {
+        let count = |requests: usize| self.tally.borrow_mut().succeeded += requests;
+        match self.kind {
+            Kind::Churn => query(&mut connect(self.dns).await?, 1).await.map(count),
+            Kind::Pipeline => {
+                let mut stream = connect(self.dns).await?;
+                loop {
+                    count(query(&mut stream, PIPELINE).await?);
+                }
+            }
+            Kind::HttpRead => {
+                let mut connection = Connection::open(self.http).await?;
+                loop {
+                    connection.get("/v1/health/service/web").await?;
+                    count(1);
+                }
+            }
+            Kind::HttpWrite => {
+                let mut connection = Connection::open(self.http).await?;
+                loop {
+                    let (number, port) = self.next_instance();
+                    let body =
+                        json!({"ID": format!("http-{number}"), "Name": "http", "Port": port});
+                    connection
+                        .put("/v1/agent/service/register", body.to_string())
+                        .await?;
+                    count(1);
+                }
+            }
+            Kind::RpcRead => loop {
+                self.session.health("web", 0, 3).await?;
+                count(1);
+            },
+            Kind::RpcWrite => loop {
+                let (number, port) = self.next_instance();
+                self.session
+                    .register(&format!("rpc:{number}"), port)
+                    .await?;
+                count(1);
+            },
+        }
+    }
+
+    /// Picks an instance and a new port for it, so that every registration is a change.
+    fn next_instance(&self) -> (usize, u16) {
+        let number = self.registrations.replace(self.registrations.get() + 1);
+        (number % INSTANCES, 1 + (number / INSTANCES % 60_000) as u16)
+    }
+}
+
+async fn connect(dns: SocketAddr) -> Result<BufReader<TcpStream>> {
+    let stream = TcpStream::connect(dns).await?;
+    stream.set_nodelay(true)?;
+    // A reset leaves no TIME_WAIT, which would use up the machine's ports within seconds.
+    socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO))?;
+    Ok(BufReader::new(stream))
+}
+
+/// Writes `count` queries at once, reads their responses, and returns `count`.
+async fn query(stream: &mut BufReader<TcpStream>, count: usize) -> Result<usize> {
+    let query = encode_query(QUESTION)?;
+    let framed = [&(query.len() as u16).to_be_bytes(), query.as_slice()].concat();
+    stream.write_all(&framed.repeat(count)).await?;
+    let mut response = Vec::new();
+    for _ in 0..count {
+        response.resize(stream.read_u16().await?.into(), 0);
+        stream.read_exact(&mut response).await?;
+        let rcode = rcode(&response);
+        ensure!(rcode == Some(0), "a response with RCODE {rcode:?}");
+    }
+    Ok(count)
+}

@@ -1,0 +1,269 @@
+//! A generator of DNS queries over UDP that is cheaper than the server.
+//!
+//! Queries leave as segments of large datagrams (udp(7), `UDP_SEGMENT`), so that one core can send
+//! more than another can answer. A latency runs from the return of the call that sent the query to
+//! the kernel's timestamp on the response, so this program's own waits for a core do not count.
+
+use std::io::{IoSlice, IoSliceMut};
+use std::net::{SocketAddr, UdpSocket};
+use std::os::fd::AsRawFd;
+use std::thread::sleep;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use herald::clock::{monotonic, since_epoch};
+use hickory_proto::rr::RecordType;
+use nix::cmsg_space;
+use nix::sys::socket::{
+    ControlMessage, ControlMessageOwned, MsgFlags, MultiHeaders, RecvMsg, SockaddrStorage,
+    recvmmsg, sendmsg, setsockopt, sockopt,
+};
+use nix::sys::time::TimeSpec;
+
+use crate::stats::{Latencies, per_second};
+use crate::time::scaled;
+
+/// Message ids wrap after 65,536 queries of a socket. With this many sockets that takes seconds.
+const SOCKETS: usize = 16;
+/// Queries in one send.
+const SEGMENTS: usize = 32;
+/// Responses in one receive.
+const BATCH: usize = 64;
+/// Queries in flight while the saturation rate is measured.
+const SATURATION_WINDOW: usize = 1_024;
+/// After this time without a response, the queries in flight count as lost.
+const SILENCE: Duration = Duration::from_millis(300);
+
+/// What was sent and received.
+#[derive(Default)]
+pub(crate) struct Counts {
+    pub(crate) sent: usize,
+    /// Responses whose RCODE is not NOERROR.
+    pub(crate) errors: usize,
+    pub(crate) latencies: Latencies,
+    /// The longest time by which an open loop was behind its schedule.
+    pub(crate) max_lag: Duration,
+}
+
+impl Counts {
+    pub(crate) fn responses(&self) -> usize {
+        self.latencies.len()
+    }
+}
+
+/// Sends one question to one server. All methods block the thread.
+pub(crate) struct Generator {
+    clients: Vec<Client>,
+    next_client: usize,
+    /// [`SEGMENTS`] copies of the query.
+    datagram: Vec<u8>,
+    headers: MultiHeaders<SockaddrStorage>,
+    buffers: Vec<[u8; 512]>,
+}
+
+struct Client {
+    socket: UdpSocket,
+    next_id: u16,
+    /// The send time of each message id, since the epoch.
+    sent_at: Vec<Duration>,
+}
+
+impl Generator {
+    /// Opens the sockets. `question` is a name and a type, as in `web.service.consul SRV`.
+    pub(crate) fn new(server: SocketAddr, question: &str) -> Result<Self> {
+        let new_client = |_| {
+            Ok(Client {
+                socket: connect(server)?,
+                next_id: 0,
+                sent_at: vec![Duration::ZERO; 65_536],
+            })
+        };
+        Ok(Self {
+            clients: (0..SOCKETS).map(new_client).collect::<Result<_>>()?,
+            next_client: 0,
+            datagram: encode_query(question)?.repeat(SEGMENTS),
+            headers: MultiHeaders::preallocate(BATCH, Some(cmsg_space!(TimeSpec))),
+            buffers: vec![[0; 512]; BATCH],
+        })
+    }
+
+    /// Measures the most responses per second that the server can send.
+    pub(crate) fn saturation_rate(&mut self, time: Duration) -> Result<f64> {
+        let mut rate = 0.0;
+        // The first half warms up.
+        for _ in 0..2 {
+            let start = monotonic();
+            let mut counts = self.closed_loop(time / 2, SATURATION_WINDOW)?;
+            rate = per_second(counts.responses(), start.elapsed());
+            self.drain(&mut counts);
+        }
+        Ok(rate)
+    }
+
+    /// Keeps `window` queries in flight for `time`, and at least until the first response.
+    pub(crate) fn closed_loop(&mut self, time: Duration, window: usize) -> Result<Counts> {
+        let (start, mut counts, mut in_flight) = (monotonic(), Counts::default(), 0);
+        let mut last_response = start;
+        while start.elapsed() < time || counts.responses() == 0 {
+            if in_flight + SEGMENTS <= window {
+                self.send(&mut counts)?;
+                in_flight += SEGMENTS;
+            }
+            let responses = self.receive(&mut counts);
+            in_flight = in_flight.saturating_sub(responses);
+            if responses > 0 {
+                last_response = monotonic();
+            } else if last_response.elapsed() > SILENCE {
+                let is_dead = last_response.elapsed() > scaled(Duration::from_secs(10));
+                ensure!(!is_dead, "the DNS server does not respond");
+                // Lost queries would otherwise fill the window for good.
+                in_flight = 0;
+            }
+        }
+        Ok(counts)
+    }
+
+    /// Sends `rate` queries per second for `time`, whatever comes back. Sleeps between the sends,
+    /// so that other threads can use the core.
+    pub(crate) fn open_loop(
+        &mut self,
+        rate: f64,
+        time: Duration,
+        counts: &mut Counts,
+    ) -> Result<()> {
+        let start = monotonic();
+        for sends in 0.. {
+            let due = Duration::from_secs_f64((sends * SEGMENTS) as f64 / rate).min(time);
+            sleep(due.saturating_sub(start.elapsed()));
+            if start.elapsed() >= time {
+                break;
+            }
+            counts.max_lag = counts.max_lag.max(start.elapsed().saturating_sub(due));
+            self.send(counts)?;
+            // Receiving polls every socket, so it is done once for several sends.
+            if sends % 8 == 7 {
+                self.receive(counts);
+            }
+        }
+        self.receive(counts);
+        Ok(())
+    }
+
+    /// Receives the responses that are still outstanding.
+    pub(crate) fn drain(&mut self, counts: &mut Counts) {
+        let mut last_response = monotonic();
+        while counts.responses() < counts.sent && last_response.elapsed() < SILENCE {
+            sleep(Duration::from_millis(5));
+            if self.receive(counts) > 0 {
+                last_response = monotonic();
+            }
+        }
+    }
+
+    /// Counts the responses that the kernel has dropped at the generator's own sockets.
+    pub(crate) fn kernel_drops(&self) -> Result<usize> {
+        let table = std::fs::read_to_string("/proc/net/udp")?;
+        let mut drops = 0;
+        for client in &self.clients {
+            let inode = nix::sys::stat::fstat(&client.socket)?.st_ino.to_string();
+            for line in table.lines() {
+                // The last four columns are inode, references, pointer and drops.
+                if let [.., socket, _, _, count] = line.split_whitespace().collect::<Vec<_>>()[..]
+                    && socket == inode
+                {
+                    drops += count.parse::<usize>()?;
+                }
+            }
+        }
+        Ok(drops)
+    }
+
+    /// Sends [`SEGMENTS`] queries from the next socket.
+    fn send(&mut self, counts: &mut Counts) -> Result<()> {
+        let client = &mut self.clients[self.next_client];
+        self.next_client = (self.next_client + 1) % SOCKETS;
+        let (first_id, length) = (usize::from(client.next_id), self.datagram.len() / SEGMENTS);
+        for query in self.datagram.chunks_exact_mut(length) {
+            query[..2].copy_from_slice(&client.next_id.to_be_bytes());
+            client.next_id = client.next_id.wrapping_add(1);
+        }
+        let control = [ControlMessage::UdpGsoSegments(&(length as u16))];
+        let (fd, slices) = (client.socket.as_raw_fd(), [IoSlice::new(&self.datagram)]);
+        sendmsg::<SockaddrStorage>(fd, &slices, &control, MsgFlags::empty(), None)?;
+        // SEGMENTS divides 65,536, so the ids never wrap within a send.
+        client.sent_at[first_id..][..SEGMENTS].fill(since_epoch());
+        counts.sent += SEGMENTS;
+        Ok(())
+    }
+
+    /// Takes the responses that have arrived, and returns their number.
+    fn receive(&mut self, counts: &mut Counts) -> usize {
+        let before = counts.responses();
+        for client in &self.clients {
+            loop {
+                let buffers = self.buffers.iter_mut().map(|it| [IoSliceMut::new(it)]);
+                let mut slices: Vec<_> = buffers.collect();
+                let (fd, flags) = (client.socket.as_raw_fd(), MsgFlags::MSG_DONTWAIT);
+                let messages = recvmmsg(fd, &mut self.headers, &mut slices, flags, None);
+                let mut received = 0;
+                for message in messages.into_iter().flatten() {
+                    received += 1;
+                    if let Some(response @ [high, low, 0x80..=0xff, ..]) = message.iovs().next() {
+                        let sent = client.sent_at[usize::from(u16::from_be_bytes([*high, *low]))];
+                        counts
+                            .latencies
+                            .push(arrival(&message).saturating_sub(sent));
+                        counts.errors += usize::from(rcode(response) != Some(0));
+                    }
+                }
+                if received < BATCH {
+                    break;
+                }
+            }
+        }
+        counts.responses() - before
+    }
+}
+
+/// Opens a non-blocking socket to `server`, with timestamps and a large receive buffer.
+pub(crate) fn connect(server: SocketAddr) -> Result<UdpSocket> {
+    let socket = UdpSocket::bind((server.ip(), 0))?;
+    socket.connect(server)?;
+    socket.set_nonblocking(true)?;
+    setsockopt(&socket, sockopt::ReceiveTimestampns, &true)?;
+    let bytes = 16 << 20;
+    // Only root may exceed the system's limit.
+    if setsockopt(&socket, sockopt::RcvBufForce, &bytes).is_err() {
+        setsockopt(&socket, sockopt::RcvBuf, &bytes)?;
+    }
+    Ok(socket)
+}
+
+/// Encodes `NAME TYPE` as a query with the id 0 and without EDNS.
+pub(crate) fn encode_query(question: &str) -> Result<Vec<u8>> {
+    let (name, record_type) = question
+        .split_once(' ')
+        .context("a question is NAME TYPE")?;
+    let mut query = vec![0, 0, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
+    for label in name.trim_end_matches('.').split('.').chain([""]) {
+        query.push(u8::try_from(label.len())?);
+        query.extend(label.as_bytes());
+    }
+    query.extend(u16::from(record_type.parse::<RecordType>()?).to_be_bytes());
+    query.extend([0, 1]);
+    Ok(query)
+}
+
+pub(crate) fn rcode(response: &[u8]) -> Option<u8> {
+    response.get(3).map(|flags| flags & 0x0f)
+}
+
+/// When the kernel received the message, since the epoch.
+fn arrival(message: &RecvMsg<'_, '_, SockaddrStorage>) -> Duration {
+    let mut controls = message.cmsgs().into_iter().flatten();
+    let timestamp = controls.find_map(|control| match control {
+        ControlMessageOwned::ScmTimestampns(timestamp) => Some(timestamp.into()),
+        _ => None,
+    });
+    timestamp.unwrap_or_else(since_epoch)
+}

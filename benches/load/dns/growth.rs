@@ -1,0 +1,91 @@
+//! Whether the CPU per query depends on the size of the service or of the catalog. All responses
+//! have three records.
+
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::Result;
+
+use super::engine::{Engine, Mode};
+use super::{Cost, Load};
+use crate::bench::{Bench, require, size};
+use crate::rounds::interleave;
+use crate::table::Table;
+use crate::time::seconds;
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// Rounds
+    #[arg(long, default_value_t = size(5, 1))]
+    rounds: usize,
+    /// Seconds for each catalog in a round
+    #[arg(long = "seconds", value_parser = seconds, default_value = size("2", "0.2"))]
+    time: Duration,
+    /// Instances of the large service
+    #[arg(long, default_value_t = size(10_000, 1_000))]
+    instances: usize,
+    /// Services of the large catalog, with ten instances each
+    #[arg(long, default_value_t = size(100_000, 500))]
+    services: usize,
+}
+
+pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
+    require("dnsperf", "dnsperf")?;
+    bench.pin_load()?;
+    let (instances, services) = (options.instances, options.services);
+    let start = |services, instances| Engine::start(bench, Mode::filled(services, instances));
+    let (few, many) = (start(1, 10).await?, start(1, instances).await?);
+    let (small, large) = (start(100, 10).await?, start(services, 10).await?);
+    let catalogs = format!("{} and 1000 instances, one name", services * 10);
+    // Each side is an engine and the number of services whose names are queried.
+    let comparisons = [
+        (
+            format!("3 of {instances} and of 10 instances"),
+            [(&many, 1), (&few, 1)],
+            "<= 1.3",
+        ),
+        (catalogs, [(&large, 1), (&small, 1)], "<= 1.1"),
+        (
+            "the same, random names".to_owned(),
+            [(&large, services), (&small, 100)],
+            "<= 1.3",
+        ),
+    ];
+    let mut table = Table::new("CPU per response under dnsperf, µs", ["large", "small"]);
+    for (title, sides, bar) in comparisons {
+        let mut subjects = Vec::new();
+        for (engine, names) in sides {
+            subjects.push((engine, write_questions(bench, names)?));
+        }
+        let measure = async |(engine, questions): &mut (&Engine, PathBuf), _| {
+            let cpu_time = || engine.daemon.cpu_time();
+            Cost::measure(
+                engine.address,
+                Load::Dnsperf(questions),
+                options.time,
+                cpu_time,
+            )
+        };
+        let results = interleave(options.rounds, &mut subjects, measure).await?;
+        table.median(title, &results, Cost::micros).bar(bar);
+    }
+    table.print();
+    Ok(())
+}
+
+/// Writes a file of questions for random ones of the first `services` services.
+fn write_questions(bench: &Bench, services: usize) -> Result<PathBuf> {
+    let question = |_| {
+        format!(
+            "service-{}.service.consul SRV\n",
+            rand::random_range(0..services)
+        )
+    };
+    let path = bench.new_directory()?.join("questions");
+    fs::write(
+        &path,
+        (0..size(200_000, 2_000)).map(question).collect::<String>(),
+    )?;
+    Ok(path)
+}

@@ -1,0 +1,95 @@
+//! Measurements of DNS over UDP. Each server has one worker on one core, and the load another core.
+
+pub(crate) mod engine;
+pub(crate) mod floods;
+pub(crate) mod generator;
+pub(crate) mod growth;
+pub(crate) mod instructions;
+pub(crate) mod node_failure;
+pub(crate) mod peers;
+pub(crate) mod saturation;
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use herald::clock::monotonic;
+
+use self::generator::Generator;
+use crate::daemon::{number_after, output};
+use crate::stats::{micros_each, per_second, percent_of_core};
+
+/// The question that most measurements send.
+pub(crate) const QUESTION: &str = "web.service.consul SRV";
+
+/// Queries in flight when servers are compared: what a socket buffer of the default size holds.
+const WINDOW: usize = 200;
+
+/// A load with [`WINDOW`] queries in flight from 16 sockets.
+#[derive(Clone, Copy)]
+pub(crate) enum Load<'a> {
+    /// Sends one question. Cheaper than any server, so queries are always waiting.
+    Saturating(&'a str),
+    /// Sends the questions of a file. Costs more than a fast server, so it cannot saturate one.
+    Dnsperf(&'a Path),
+}
+
+/// What a server has used for the responses to one load.
+pub(crate) struct Cost {
+    responses: usize,
+    elapsed: Duration,
+    cpu: Duration,
+}
+
+impl Cost {
+    /// Puts `server` under load for `time`. `cpu_time` reads the server's CPU time so far.
+    pub(crate) fn measure(
+        server: SocketAddr,
+        load: Load<'_>,
+        time: Duration,
+        cpu_time: impl Fn() -> Result<Duration>,
+    ) -> Result<Self> {
+        let before = cpu_time()?;
+        let (responses, elapsed) = match load {
+            Load::Saturating(question) => {
+                let mut generator = Generator::new(server, question)?;
+                let start = monotonic();
+                let mut counts = generator.closed_loop(time, WINDOW)?;
+                let elapsed = start.elapsed();
+                generator.drain(&mut counts);
+                (counts.responses(), elapsed)
+            }
+            Load::Dnsperf(questions) => (dnsperf(server, questions, time)?, time),
+        };
+        ensure!(responses > 0, "{server} answered no query");
+        Ok(Self {
+            responses,
+            elapsed,
+            cpu: cpu_time()?.saturating_sub(before),
+        })
+    }
+
+    pub(crate) fn rate(&self) -> f64 {
+        per_second(self.responses, self.elapsed)
+    }
+
+    /// CPU per response.
+    pub(crate) fn micros(&self) -> f64 {
+        micros_each(self.cpu, self.responses)
+    }
+
+    pub(crate) fn percent_of_core(&self) -> f64 {
+        percent_of_core(self.cpu, self.elapsed)
+    }
+}
+
+/// Runs dnsperf, and returns the number of responses.
+fn dnsperf(server: SocketAddr, questions: &Path, time: Duration) -> Result<usize> {
+    let (ip, port, seconds) = (server.ip(), server.port(), time.as_secs_f64());
+    let line = format!("dnsperf -s {ip} -p {port} -l {seconds} -q {WINDOW} -c 16 -T 1 -t 1 -d");
+    let questions = questions.to_string_lossy();
+    let report = output(&line.split(' ').chain([&*questions]).collect::<Vec<_>>())?;
+    let responses = number_after("Queries completed:", &report);
+    Ok(responses.with_context(|| format!("dnsperf printed: {report}"))? as usize)
+}

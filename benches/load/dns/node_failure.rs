@@ -1,0 +1,87 @@
+//! DNS latency while a node with 1,000 services fails and recovers. Each change removes one of the
+//! ten instances of every service, or restores it.
+//!
+//! The catalog's writer shares its core with the DNS worker, so the worker has to wait for it.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use herald::clock::monotonic;
+
+use super::engine::{Engine, Mode};
+use super::generator::{Counts, Generator};
+use crate::bench::{Bench, size};
+use crate::rounds::interleave;
+use crate::stats::Latencies;
+use crate::table::Table;
+use crate::time::seconds;
+
+/// The time between two changes of the node.
+const INTERVAL: Duration = Duration::from_millis(500);
+/// The offered share of the saturation rate: so low that no queue builds up by itself.
+const LOAD: f64 = 0.25;
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// Rounds
+    #[arg(long, default_value_t = size(5, 1))]
+    rounds: usize,
+    /// Seconds without changes in each round, and seconds with them
+    #[arg(long = "seconds", value_parser = seconds, default_value = size("3", "1"))]
+    time: Duration,
+}
+
+pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
+    bench.pin_load()?;
+    let mode = Mode::Filled {
+        services: 1_000,
+        instances: 10,
+        nodes: 10,
+    };
+    let mut engine = Engine::start(bench, mode).await?;
+    let mut generator = Generator::new(engine.address, "service-0.service.consul SRV")?;
+    let rate = LOAD * generator.saturation_rate(Duration::from_millis(size(2_000, 400)))?;
+
+    let measure = async |has_changes: &mut bool, _| {
+        let change_time = if *has_changes {
+            options.time
+        } else {
+            Duration::ZERO
+        };
+        let mut counts = Counts::default();
+        let changes = std::thread::scope(|scope| {
+            let changes = scope.spawn(|| fail_and_recover(&mut engine, change_time));
+            generator.open_loop(rate, options.time, &mut counts)?;
+            changes.join().expect("the thread does not panic")
+        })?;
+        generator.drain(&mut counts);
+        Ok((counts, changes))
+    };
+    let results = interleave(options.rounds, &mut [false, true], measure).await?;
+
+    let columns = ["nothing changes", "the node fails and recovers"];
+    let mut table = Table::new(format!("DNS at {rate:.0} queries/s while"), columns);
+    table.sum("answered", &results, |(counts, _)| counts.responses());
+    table.sum("lost", &results, |(counts, _)| {
+        counts.sent.saturating_sub(counts.responses())
+    });
+    table.latencies("latency", &results, |(counts, _)| &counts.latencies);
+    table.sum("changes", &results, |(_, changes)| changes.len());
+    table.latencies("a change is published in", &results, |(_, changes)| changes);
+    table.print();
+    Ok(())
+}
+
+/// Changes the node for `time`, and returns how long each change took the engine.
+fn fail_and_recover(engine: &mut Engine, time: Duration) -> Result<Latencies> {
+    let (start, mut changes) = (monotonic(), Latencies::default());
+    let due = |changes: &Latencies| INTERVAL * changes.len() as u32;
+    while due(&changes) < time {
+        // In pairs, so that the node is healthy in the next round.
+        for is_failing in [true, false] {
+            std::thread::sleep(due(&changes).saturating_sub(start.elapsed()));
+            changes.push(engine.set_node_failing(is_failing)?);
+        }
+    }
+    Ok(changes)
+}

@@ -1,0 +1,269 @@
+//! Server CPU per UDP query: herald beside its engine with an identity handler, a plain echo
+//! server, Knot DNS and NSD with the same records in a static zone, and Consul.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use herald::client::Transport;
+use herald::client::dns::{Question, ask};
+use herald_testkit::cpu_time;
+use itertools::Itertools;
+use serde_json::json;
+
+use super::engine::{Engine, Mode};
+use super::{Cost, Load, QUESTION};
+use crate::agent::{Agent, Launch};
+use crate::bench::{Bench, Program, require, size};
+use crate::daemon::{Daemon, output, pin, taskset};
+use crate::rounds::interleave;
+use crate::stats::Samples;
+use crate::table::Table;
+use crate::time::seconds;
+
+/// The records that herald has in [`Mode::Single`].
+const ZONE: &str = "\
+$ORIGIN consul.
+$TTL 0
+@           SOA ns hostmaster 1 3600 600 86400 0
+web.service SRV 1 1 8080 n1.node.dc1
+web.service A   10.0.0.1
+n1.node.dc1 A   10.0.0.1
+";
+
+const KNOT_CONFIG: &str = "\
+server:
+    rundir: DIRECTORY
+    listen: ADDRESS@8600
+    udp-workers: 1
+    tcp-workers: 1
+    background-workers: 1
+    tcp-reuseport: on
+database:
+    storage: DIRECTORY
+log:
+  - target: stderr
+    any: warning
+zone:
+  - domain: consul.
+    storage: DIRECTORY
+    file: consul.zone
+    zonefile-load: whole
+    journal-content: none
+";
+
+const NSD_CONFIG: &str = r#"
+server:
+    ip-address: ADDRESS@8600
+    server-count: 1
+    reuseport: yes
+    username: ""
+    chroot: ""
+    zonesdir: "DIRECTORY"
+    database: ""
+    pidfile: "DIRECTORY/nsd.pid"
+    zonelistfile: "DIRECTORY/nsd.list"
+    xfrdfile: "DIRECTORY/nsd.xfrd"
+    xfrdir: "DIRECTORY"
+    send-buffer-size: 4194304
+    receive-buffer-size: 4194304
+    minimal-responses: no
+    round-robin: no
+    statistics: 0
+    rrl-ratelimit: 0
+    rrl-whitelist-ratelimit: 0
+    verbosity: 0
+remote-control:
+    control-enable: no
+zone:
+    name: consul
+    zonefile: consul.zone
+"#;
+
+/// The ratios of CPU per response that have a bar.
+const RATIOS: [(&str, &str, &str); 5] = [
+    ("identity", "echo", "< 1"),
+    ("herald", "identity", "<= 1.10"),
+    ("herald", "Knot", "<= 1.0"),
+    ("herald", "NSD", "<= 1.0"),
+    ("herald", "Consul", "<= 0.14"),
+];
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// Rounds
+    #[arg(long, default_value_t = size(5, 1))]
+    rounds: usize,
+    /// Seconds for each server and load in a round
+    #[arg(long = "seconds", value_parser = seconds, default_value = size("3", "0.2"))]
+    time: Duration,
+    /// The name and type to query
+    #[arg(long, default_value = QUESTION)]
+    question: String,
+    /// Consul's GOMAXPROCS; on one core, 1 is its cheapest setting
+    #[arg(long, default_value_t = 1)]
+    consul_threads: usize,
+}
+
+struct Server<'a> {
+    name: &'static str,
+    address: SocketAddr,
+    daemon: &'a Daemon,
+}
+
+pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
+    for (program, package) in [("knotd", "knot"), ("nsd", "nsd"), ("dnsperf", "dnsperf")] {
+        require(program, package)?;
+    }
+    require("pgrep", "procps")?;
+    let consul = bench.consul()?;
+    bench.pin_load()?;
+    let herald = Engine::start(bench, Mode::Single).await?;
+    let identity = Engine::start(bench, Mode::Identity).await?;
+    let echo = Engine::start(bench, Mode::Echo).await?;
+    let (knot_address, knot) = start_name_server(bench, &["knotd", "-c"], KNOT_CONFIG)?;
+    let (nsd_address, nsd) = start_name_server(bench, &["nsd", "-d", "-c"], NSD_CONFIG)?;
+    let consul = match consul {
+        Some(program) => Some(start_consul(bench, program, options.consul_threads).await?),
+        None => None,
+    };
+    let servers = [
+        ("herald", herald.address, &herald.daemon),
+        ("identity", identity.address, &identity.daemon),
+        ("echo", echo.address, &echo.daemon),
+        ("Knot", knot_address, &knot),
+        ("NSD", nsd_address, &nsd),
+    ];
+    let consul = consul.iter().map(|it| ("Consul", it.dns(), &it.daemon));
+    let servers = servers.into_iter().chain(consul);
+    let servers = servers.map(|(name, address, daemon)| Server {
+        name,
+        address,
+        daemon,
+    });
+    let mut servers = servers.collect_vec();
+    compare_records(&servers, &options.question.parse()?).await?;
+    // Knot chooses cores for its threads itself.
+    pin(knot.process.id(), bench.server_cpu)?;
+
+    let questions = bench.new_directory()?.join("questions");
+    fs::write(&questions, format!("{}\n", options.question))?;
+    let measure = async |server: &mut Server<'_>, _| {
+        let processes = process_tree(server.daemon.process.id());
+        let cpu = || processes.iter().map(|&id| Ok(cpu_time(id)?)).sum();
+        let cost = |load| Cost::measure(server.address, load, options.time, cpu);
+        Ok([
+            cost(Load::Saturating(&options.question))?,
+            cost(Load::Dnsperf(&questions))?,
+        ])
+    };
+    let results = interleave(options.rounds, &mut servers, measure).await?;
+    for version in [["knotd", "--version"], ["nsd", "-v"]] {
+        println!("{}", output(&version)?.lines().next().unwrap_or_default());
+    }
+    print(&servers, &results);
+    Ok(())
+}
+
+fn start_name_server(
+    bench: &Bench,
+    command: &[&str],
+    config: &str,
+) -> Result<(SocketAddr, Daemon)> {
+    let (ip, directory) = (bench.new_address(), bench.new_directory()?);
+    let config = config.replace("ADDRESS", &ip.to_string());
+    let config = config.replace("DIRECTORY", &directory.to_string_lossy());
+    fs::write(directory.join("config"), config)?;
+    fs::write(directory.join("consul.zone"), ZONE)?;
+    let mut arguments = taskset(bench);
+    arguments.extend(command.iter().map(ToString::to_string));
+    arguments.push(directory.join("config").display().to_string());
+    Ok(((ip, 8600).into(), Daemon::spawn(bench, arguments)?))
+}
+
+async fn start_consul(bench: &Bench, program: &Program, threads: usize) -> Result<Agent> {
+    let mut launch = Launch::new("agent", &["-dev"]).pinned(bench);
+    launch
+        .wrapper
+        .extend(["env".to_owned(), format!("GOMAXPROCS={threads}")]);
+    let agent = Agent::start_single(bench, program, launch).await?;
+    let service = json!({"ID": "web", "Service": "web", "Port": 8080});
+    let body = json!({"Node": "n1", "Address": "10.0.0.1", "Service": service});
+    agent.register(body.to_string()).await?;
+    Ok(agent)
+}
+
+/// Waits until each real server answers, and warns if its records differ from herald's.
+async fn compare_records(servers: &[Server<'_>], question: &Question) -> Result<()> {
+    let mut expected = None;
+    for server in servers
+        .iter()
+        .filter(|it| !["identity", "echo"].contains(&it.name))
+    {
+        let response = server.daemon.wait_until(async || {
+            let timeout = Duration::from_secs(1);
+            let response = ask(server.address, Transport::Udp, question, timeout).await?;
+            ensure!(
+                u16::from(response.code()) == 0,
+                "{}: {}",
+                server.name,
+                response.code()
+            );
+            Ok(response)
+        });
+        let response = response.await?;
+        println!("{} responds with {} bytes.", server.name, response.octets);
+        let message = response.message;
+        let records = [message.answers, message.authorities, message.additionals].map(|section| {
+            let lines = section.iter().map(|it| it.to_string().to_lowercase());
+            lines.sorted().collect_vec()
+        });
+        let expected = expected.get_or_insert_with(|| records.clone());
+        if records != *expected {
+            eprintln!(
+                "warning: {} has {records:?}, but herald {expected:?}",
+                server.name
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Lists a process and its descendants. NSD answers in a grandchild.
+fn process_tree(root: u32) -> Vec<u32> {
+    // pgrep fails if there are no children.
+    let children = output(&["pgrep", "-P", &root.to_string()]).unwrap_or_default();
+    let children = children.lines().filter_map(|line| line.parse().ok());
+    children.flat_map(process_tree).chain([root]).collect()
+}
+
+fn print(servers: &[Server<'_>], results: &[Samples<[Cost; 2]>]) {
+    let loads = ["saturated", "dnsperf"];
+    let mut table = Table::new("one UDP worker", servers.iter().map(|it| it.name));
+    for (index, load) in loads.into_iter().enumerate() {
+        let mut row = |title: &str, decimals: usize, metric: fn(&Cost) -> f64| {
+            let medians = results
+                .iter()
+                .map(|it| it.median(|costs| metric(&costs[index])));
+            table.row(title, medians.map(|median| format!("{median:.decimals$}")));
+        };
+        row(&format!("{load}: responses/s"), 0, Cost::rate);
+        row("… CPU per response, µs", 2, Cost::micros);
+        row("… % of a core", 0, Cost::percent_of_core);
+    }
+    table.print();
+
+    let micros = |name: &str| {
+        let samples = &results[servers.iter().position(|it| it.name == name)?];
+        Some([0, 1].map(|index| samples.median(|costs| costs[index].micros())))
+    };
+    let mut table = Table::new("CPU per response", loads);
+    for (first, second, bar) in RATIOS {
+        if let Some((above, below)) = micros(first).zip(micros(second)) {
+            let ratios = [0, 1].map(|index| format!("{:.2}", above[index] / below[index]));
+            table.row(format!("{first} / {second}"), ratios).bar(bar);
+        }
+    }
+    table.print();
+}

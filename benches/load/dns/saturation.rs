@@ -1,0 +1,118 @@
+//! The DNS engine at twice the rate that it can answer, with every query accounted for, and then at
+//! half that rate while its process is stopped for a moment.
+//!
+//! The first 100 ms of an overload may be answered late, so a short run says nothing about the p99.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use herald_testkit::Signal;
+
+use super::QUESTION;
+use super::engine::{Engine, Mode};
+use super::generator::{Counts, Generator};
+use crate::bench::{Bench, size};
+use crate::stats::per_second;
+use crate::table::Table;
+use crate::time::seconds;
+
+/// The age at which the engine sheds a query.
+const DEADLINE: Duration = Duration::from_millis(100);
+const PAUSE: Duration = Duration::from_millis(500);
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// Seconds of overload
+    #[arg(long = "seconds", value_parser = seconds, default_value = size("30", "0.5"))]
+    time: Duration,
+    /// Measure the engine with a handler that only sets the response bit
+    #[arg(long)]
+    identity: bool,
+}
+
+pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
+    bench.pin_load()?;
+    let mode = if options.identity {
+        Mode::Identity
+    } else {
+        Mode::Single
+    };
+    let mut engine = Engine::start(bench, mode).await?;
+    let mut generator = Generator::new(engine.address, QUESTION)?;
+    let saturation = generator.saturation_rate(options.time.min(Duration::from_secs(5)))?;
+    println!("Saturation: {saturation:.0} responses/s.");
+    overload(&mut engine, &mut generator, saturation, options.time)?;
+    pause(&mut engine, &mut generator, saturation / 2.0)
+}
+
+fn overload(
+    engine: &mut Engine,
+    generator: &mut Generator,
+    saturation: f64,
+    time: Duration,
+) -> Result<()> {
+    engine.take_outcomes()?;
+    let (memory_before, drops) = (engine.daemon.resident_bytes()?, generator.kernel_drops()?);
+    let mut counts = Counts::default();
+    generator.open_loop(2.0 * saturation, time, &mut counts)?;
+    let goodput = per_second(counts.responses(), time);
+    generator.drain(&mut counts);
+    let (outcomes, memory) = (engine.take_outcomes()?, engine.daemon.resident_bytes()?);
+    let drops = generator.kernel_drops()? - drops;
+
+    let mut table = Table::new(format!("2 x saturation for {time:?}"), ["result"]);
+    let share = |rate: f64| {
+        [format!(
+            "{rate:.0}/s, {:.1} % of saturation",
+            100.0 * rate / saturation
+        )]
+    };
+    table
+        .row("offered", share(per_second(counts.sent, time)))
+        .bar("200 %");
+    table.row("goodput", share(goodput)).bar(">= 90 %");
+    table
+        .row("latency: p50, p99, max", [&counts.latencies])
+        .bar("p99 <= 10 ms");
+    let (sent, received) = (counts.sent, counts.responses());
+    let (answered, shed, dropped) = (outcomes.answered, outcomes.shed, outcomes.kernel_dropped);
+    let missing = |total: usize, known: usize| [total.cast_signed() - known.cast_signed()];
+    let title =
+        format!("sent {sent} - answered {answered} - shed {shed} - kernel-dropped {dropped}");
+    table
+        .row(title, missing(sent, answered + shed + dropped))
+        .bar("0");
+    let title = format!("answered - received {received} - dropped at the load {drops}");
+    table
+        .row(title, missing(answered, received + drops))
+        .bar("0");
+    let memory = format!("{} KiB, {} KiB", memory_before >> 10, memory >> 10);
+    table.row("RSS before, after", [memory]).bar("flat");
+    table.print();
+    Ok(())
+}
+
+fn pause(engine: &mut Engine, generator: &mut Generator, rate: f64) -> Result<()> {
+    let mut counts = Counts::default();
+    generator.open_loop(rate, PAUSE, &mut counts)?;
+    engine.daemon.process.signal(Signal::SIGSTOP)?;
+    generator.open_loop(rate, PAUSE, &mut counts)?;
+    engine.daemon.process.signal(Signal::SIGCONT)?;
+    generator.open_loop(rate, 2 * PAUSE, &mut counts)?;
+    generator.drain(&mut counts);
+    let outcomes = engine.take_outcomes()?;
+
+    let mut table = Table::new(
+        format!("SIGSTOP for {PAUSE:?} at half of saturation"),
+        ["result"],
+    );
+    table.row("sent", [counts.sent]);
+    table.row("answered", [outcomes.answered]);
+    table.row("shed", [outcomes.shed]);
+    table.row("kernel-dropped", [outcomes.kernel_dropped]);
+    let late = counts.latencies.count_above(DEADLINE);
+    table.row(format!("answered later than {DEADLINE:?}"), [late]);
+    table.row("latency: p50, p99, max", [&counts.latencies]);
+    table.print();
+    Ok(())
+}

@@ -1,0 +1,168 @@
+//! Measures herald from the outside: starts servers on loopback, puts them under load and prints
+//! Markdown tables. `docs/benchmarks.md` has the commands and the recorded results.
+//!
+//! A result that misses its bar is printed and fails nothing. A wrong response, a lost write or a
+//! timeout is an error.
+
+#![expect(clippy::print_stdout, reason = "the results are the output")]
+#![expect(
+    clippy::cast_possible_truncation,
+    clippy::cast_precision_loss,
+    clippy::cast_sign_loss,
+    reason = "counts and rates are small and never negative"
+)]
+
+mod agent;
+mod bench;
+mod checks;
+mod cluster;
+mod daemon;
+mod dns;
+mod http;
+mod rounds;
+mod rpc;
+mod stats;
+#[path = "../support/mod.rs"]
+mod support;
+mod table;
+mod throughput;
+mod time;
+
+use anyhow::{Result, bail};
+use clap::{CommandFactory, Parser, Subcommand};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::bench::Bench;
+
+// The engine that `serve` runs must allocate as herald does.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// Measures herald under load, beside an earlier build and Consul.
+///
+/// All timeouts are multiplied by the variable `HERALD_TIME_SCALE` (default 1).
+#[derive(Parser)]
+#[command(name = "load", bin_name = "cargo bench --bench load --")]
+struct Cli {
+    #[command(subcommand)]
+    command: Option<Command>,
+    #[command(flatten)]
+    options: bench::Options,
+    /// Cargo appends this flag.
+    #[arg(long, global = true, hide = true)]
+    bench: bool,
+    /// `cargo bench -- --test` passes this flag to every bench.
+    #[arg(long, hide = true)]
+    test: bool,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// CPU per DNS query, beside Knot, NSD, Consul and an echo server
+    Peers(dns::peers::Options),
+    /// CPU per DNS query in small and large catalogs
+    Growth(dns::growth::Options),
+    /// Instructions per DNS query; --before names another build of this program
+    Instructions(dns::instructions::Options),
+    /// DNS at twice the load that it can answer, and across a pause of the process
+    Saturation(dns::saturation::Options),
+    /// DNS latency while a node with 1,000 services fails and recovers
+    NodeFailure(dns::node_failure::Options),
+    /// DNS over UDP while the agent's other ports are flooded
+    Floods(dns::floods::Options),
+    /// CPU, memory and start delay of many HTTP checks
+    Checks(checks::Options),
+    /// The agent RPC: idle sessions, blocking queries and calls per second
+    Rpc(rpc::Options),
+    /// Bytes between a client agent and its server for reads that select few instances
+    Forwarding(cluster::forwarding::Options),
+    /// Registrations per second, at three servers and at one agent
+    Registrations(cluster::registrations::Options),
+    /// Time from the acknowledgement of a registration until it is in DNS
+    Visible(cluster::visible::Options),
+    /// Write outage and failed lookups when the leader is killed
+    Kills(cluster::kills::Options),
+    /// Time until a dead agent leaves the answers, and until gossip declares it failed
+    Deaths(cluster::deaths::Options),
+    /// Traffic, server CPU and memory for idle client agents
+    Idle(cluster::idle::Options),
+    /// Time until many client agents that start at once have joined
+    Storm(cluster::storm::Options),
+    /// CPU per DNS query at a client agent, beside a server
+    Clients(cluster::clients::Options),
+    /// Restart of a server with a large catalog after SIGKILL
+    Restart(cluster::restart::Options),
+    /// The key/value store: writes, reads, lists, transactions, blocking queries and memory
+    Keys(cluster::keys::Options),
+    /// Print the names of all measurements, one per line
+    List,
+    /// Run the DNS engine alone, as a child of a measurement
+    #[command(hide = true)]
+    Serve(dns::engine::Options),
+}
+
+fn main() -> Result<()> {
+    let cli = Cli::parse();
+    match cli.command {
+        None => Ok(Cli::command().print_help()?),
+        Some(Command::List) => {
+            let cli = Cli::command();
+            let names = cli.get_subcommands().map(clap::Command::get_name);
+            for name in names.filter(|name| !["list", "serve"].contains(name)) {
+                println!("{name}");
+            }
+            Ok(())
+        }
+        Some(Command::Serve(options)) => dns::engine::serve(&options),
+        Some(command) => {
+            if let Command::Deaths(options) = &command {
+                cluster::deaths::enter_network_namespace(options)?;
+            }
+            // Each of 10,000 blocking queries has a connection.
+            let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;
+            setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit)?;
+            let bench = Bench::new(cli.options)?;
+            println!("{}", bench.describe_machine()?);
+            block_on(async {
+                let mut terminate = signal(SignalKind::terminate())?;
+                // Dropping the measurement kills its servers and removes their files.
+                tokio::select! {
+                    result = Box::pin(measure(&bench, command)) => result,
+                    _ = tokio::signal::ctrl_c() => bail!("interrupted"),
+                    _ = terminate.recv() => bail!("terminated"),
+                }
+            })
+        }
+    }
+}
+
+async fn measure(bench: &Bench, command: Command) -> Result<()> {
+    match command {
+        Command::Peers(options) => dns::peers::run(bench, &options).await,
+        Command::Growth(options) => dns::growth::run(bench, &options).await,
+        Command::Instructions(options) => dns::instructions::run(bench, &options).await,
+        Command::Saturation(options) => dns::saturation::run(bench, &options).await,
+        Command::NodeFailure(options) => dns::node_failure::run(bench, &options).await,
+        Command::Floods(options) => dns::floods::run(bench, &options).await,
+        Command::Checks(options) => checks::run(bench, &options).await,
+        Command::Rpc(options) => rpc::run(bench, &options).await,
+        Command::Forwarding(options) => cluster::forwarding::run(bench, &options).await,
+        Command::Registrations(options) => cluster::registrations::run(bench, &options).await,
+        Command::Visible(options) => cluster::visible::run(bench, &options).await,
+        Command::Kills(options) => cluster::kills::run(bench, &options).await,
+        Command::Deaths(options) => cluster::deaths::run(bench, &options).await,
+        Command::Idle(options) => cluster::idle::run(bench, &options).await,
+        Command::Storm(options) => cluster::storm::run(bench, &options).await,
+        Command::Clients(options) => cluster::clients::run(bench, &options).await,
+        Command::Restart(options) => cluster::restart::run(bench, &options).await,
+        Command::Keys(options) => cluster::keys::run(bench, &options).await,
+        Command::List | Command::Serve(_) => unreachable!("`main` runs these itself"),
+    }
+}
+
+/// Runs `future` on the calling thread alone, so that a load takes at most one core.
+fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    builder.enable_all().build()?.block_on(future)
+}

@@ -1,0 +1,145 @@
+//! A session of the agent RPC, with the requests that agents send.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use herald::metrics::Metrics;
+use herald::msgpack::{Reader, Writer};
+use herald::rpc::{Pool, PoolConfig};
+use herald::task::Tasks;
+
+use crate::time::scaled;
+
+/// The node on which services are registered.
+const NODE: &str = "bench-node";
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// Just below the wait that a blocking query requests.
+const BLOCKING_TIMEOUT: Duration = Duration::from_secs(590);
+
+/// One connection to a server, opened by the first call. Clones share it.
+#[derive(Clone)]
+pub(crate) struct Session {
+    pool: Pool,
+    server: SocketAddr,
+}
+
+impl Session {
+    pub(crate) fn new(server: SocketAddr, tasks: &Tasks) -> Self {
+        let config = PoolConfig {
+            dial_timeout: scaled(Duration::from_secs(10)),
+            idle_timeout: Duration::from_secs(3_600),
+            idle_streams_max: 256,
+            streams_max: 256,
+            answer_octets_max: 16 << 20,
+            ..PoolConfig::default()
+        };
+        let pool = Pool::new(config, &Metrics::new(), tasks);
+        Self { pool, server }
+    }
+
+    /// Registers an instance with a passing check. Its service is its id up to the last `:`.
+    pub(crate) async fn register(&self, id: &str, port: u16) -> Result<()> {
+        let service = id.rsplit_once(':').map_or(id, |(service, _)| service);
+        let body = encode(|writer| {
+            writer.map(5);
+            write_pairs(
+                writer,
+                &[
+                    ("Address", "10.0.0.1"),
+                    ("Datacenter", "dc1"),
+                    ("Node", NODE),
+                ],
+            );
+            writer.text("Check");
+            writer.map(5);
+            let check = [
+                ("CheckID", &*format!("service:{id}")),
+                ("Name", "Service check"),
+                ("Output", "TCP connect 10.123.123.123:20000: Success"),
+                ("ServiceID", id),
+                ("Status", "passing"),
+            ];
+            write_pairs(writer, &check);
+            writer.text("Service");
+            writer.map(4);
+            write_pairs(writer, &[("ID", id), ("Service", service)]);
+            writer.text("Port");
+            writer.unsigned(port);
+            writer.text("Tags");
+            writer.array(1);
+            writer.text("bench");
+        });
+        self.call("Catalog.Register", &body, TIMEOUT)
+            .await
+            .map(drop)
+    }
+
+    /// Removes everything that [`Self::register`] has registered.
+    pub(crate) async fn deregister_all(&self) -> Result<()> {
+        let body = encode(|writer| {
+            writer.map(2);
+            write_pairs(writer, &[("Datacenter", "dc1"), ("Node", NODE)]);
+        });
+        self.call("Catalog.Deregister", &body, TIMEOUT)
+            .await
+            .map(drop)
+    }
+
+    /// Calls `Health.ServiceNodes`, as a blocking query unless `index` is 0. Checks that the
+    /// response has `instances` rows, and returns its index.
+    pub(crate) async fn health(&self, service: &str, index: u64, instances: usize) -> Result<u64> {
+        let body = encode(|writer| {
+            writer.map(5);
+            write_pairs(writer, &[("Datacenter", "dc1"), ("ServiceName", service)]);
+            writer.text("AllowStale");
+            writer.boolean(index == 0);
+            writer.text("MaxQueryTime");
+            writer.signed(600_000_000_000);
+            writer.text("MinQueryIndex");
+            writer.unsigned(index);
+        });
+        let timeout = if index == 0 {
+            TIMEOUT
+        } else {
+            BLOCKING_TIMEOUT
+        };
+        let response = self.call("Health.ServiceNodes", &body, timeout).await?;
+        let mut reader = Reader::new(&response);
+        let (mut index, mut rows) = (0, 0);
+        for _ in 0..reader.map()? {
+            match reader.text()? {
+                "Index" => index = reader.unsigned()?,
+                "Nodes" => {
+                    rows = reader.array()?;
+                    (0..rows).try_for_each(|_| reader.skip())?;
+                }
+                _ => reader.skip()?,
+            }
+        }
+        ensure!(
+            rows == instances,
+            "{service} has {rows} instances, not {instances}"
+        );
+        Ok(index)
+    }
+
+    async fn call(&self, method: &str, body: &[u8], timeout: Duration) -> Result<Vec<u8>> {
+        let deadline = herald::clock::now() + scaled(timeout);
+        let response = self.pool.call(self.server, method, body, deadline).await;
+        response.with_context(|| format!("{method} at {}", self.server))
+    }
+}
+
+fn encode(write: impl FnOnce(&mut Writer<'_>)) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    write(&mut Writer::old(&mut bytes));
+    bytes
+}
+
+fn write_pairs(writer: &mut Writer<'_>, pairs: &[(&str, &str)]) {
+    for (key, value) in pairs {
+        writer.text(key);
+        writer.text(value);
+    }
+}

@@ -1,0 +1,263 @@
+//! What the agent RPC on port 8300 costs a server in `-dev` mode on one core.
+
+pub(crate) mod client;
+
+use std::slice;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail, ensure};
+use herald::clock::monotonic;
+use herald::task::Tasks;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use self::client::Session;
+use crate::agent::{Agent, Launch};
+use crate::bench::{Bench, size};
+use crate::rounds::{interleave, side_by_side};
+use crate::stats::{Latencies, micros_each};
+use crate::table::Table;
+use crate::throughput::{Throughput, drive, during};
+use crate::time::{retry, seconds};
+
+/// The services that blocking queries wait for, each with the same number of queries.
+const SERVICES: usize = 100;
+const QUERIES_PER_SESSION: usize = 200;
+/// The time that queries get to block, and that those of other services get to wake by mistake.
+const GRACE: Duration = Duration::from_millis(500);
+const WAKE_TIMEOUT: Duration = Duration::from_secs(20);
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// Rounds of calls
+    #[arg(long, default_value_t = size(5, 1))]
+    rounds: usize,
+    /// Seconds of each round of calls
+    #[arg(long = "seconds", value_parser = seconds, default_value = size("3", "0.2"))]
+    time: Duration,
+    /// Idle sessions
+    #[arg(long, default_value_t = size(1_000, 20))]
+    sessions: usize,
+    /// Seconds for which the CPU of idle sessions is counted
+    #[arg(long = "idle-seconds", value_parser = seconds, default_value = size("60", "1"))]
+    idle_time: Duration,
+    /// Blocking queries; rounded up to a multiple of 100
+    #[arg(long, default_value_t = size(10_000, 200))]
+    queries: usize,
+    /// Changes, each of which wakes a hundredth of the blocking queries
+    #[arg(long, default_value_t = size(50, 2))]
+    changes: usize,
+}
+
+pub(crate) async fn run(bench: &Bench, options: &Options) -> Result<()> {
+    let programs = bench.programs()?;
+    bench.pin_load()?;
+    let mut servers = Vec::new();
+    for program in &programs {
+        let launch = Launch::new("bench", &["-dev"]).pinned(bench);
+        servers.push(Agent::start_single(bench, program, launch).await?);
+    }
+    let mut table = Table::new("agent RPC", programs.iter().map(|it| it.name));
+    // Memory comes first, while a server has no freed memory that it could reuse.
+    idle_sessions(options, &mut servers, &mut table).await?;
+    blocking_queries(options, &servers, &mut table).await?;
+    calls(options, &mut servers, &mut table).await?;
+    table.print();
+    Ok(())
+}
+
+async fn idle_sessions(options: &Options, servers: &mut [Agent], table: &mut Table) -> Result<()> {
+    let (count, tasks) = (options.sessions, Tasks::new());
+    let measure = async |server: &mut Agent, _| {
+        let empty_bytes = server.daemon.resident_bytes()?;
+        let new_session = |_| Session::new(server.rpc(), &tasks);
+        let sessions: Vec<_> = (0..count).map(new_session).collect();
+        for session in &sessions {
+            session.health("web", 0, 0).await?;
+        }
+        // The server frees what it needed only for the handshakes.
+        sleep(size(Duration::from_secs(2), GRACE)).await;
+        let (cpu, start) = (server.daemon.cpu_time()?, monotonic());
+        sleep(options.idle_time).await;
+        let cpu = server.daemon.cpu_time()?.saturating_sub(cpu);
+        let micros = micros_each(cpu, count) / start.elapsed().as_secs_f64();
+        let bytes = server.daemon.resident_bytes()?.saturating_sub(empty_bytes);
+        // The cost counts only if the sessions still work.
+        for session in &sessions {
+            session.health("web", 0, 0).await?;
+        }
+        Ok((bytes as f64 / 1_024.0 / count as f64, micros))
+    };
+    let results = side_by_side(1, servers, measure).await?;
+    table.median(
+        format!("an idle session of {count}: memory, KiB"),
+        &results,
+        |it| it.0,
+    );
+    table.median("… CPU, µs/s", &results, |it| it.1);
+    tasks.stop(Duration::from_secs(1)).await;
+    Ok(())
+}
+
+/// The blocking queries at one server.
+struct Watchers<'a> {
+    server: &'a Agent,
+    writer: Session,
+    /// The service and the arrival time of each response that has not been taken yet.
+    responses: Arc<Mutex<Vec<(usize, Instant)>>>,
+    /// A task ends only if its query fails.
+    queries: JoinSet<Result<()>>,
+}
+
+/// What one change has woken.
+struct Wakeups {
+    latencies: Latencies,
+    of_other_services: usize,
+    cpu: Duration,
+}
+
+async fn blocking_queries(options: &Options, servers: &[Agent], table: &mut Table) -> Result<()> {
+    let (count, tasks) = (options.queries.next_multiple_of(SERVICES), Tasks::new());
+    let new_watchers = |server| Watchers {
+        server,
+        writer: Session::new(server.rpc(), &tasks),
+        responses: Arc::default(),
+        queries: JoinSet::new(),
+    };
+    let mut all: Vec<_> = servers.iter().map(new_watchers).collect();
+    let memory = interleave(1, &mut all, async |it, _| it.start(count, &tasks).await).await?;
+    let change = async |it: &mut Watchers<'_>, round| it.change(round, count / SERVICES).await;
+    let results = interleave(options.changes, &mut all, change).await?;
+
+    let title = format!("a blocking query of {count}: memory, KiB");
+    table.median(title, &memory, |bytes| {
+        *bytes as f64 / 1_024.0 / count as f64
+    });
+    let title = format!(
+        "a change wakes the {} queries of its service",
+        count / SERVICES
+    );
+    table.latencies(title, &results, |it| &it.latencies);
+    table.sum("… queries of other services woken", &results, |it| {
+        it.of_other_services
+    });
+    table.median("… CPU per change, ms", &results, |it| {
+        it.cpu.as_secs_f64() * 1e3
+    });
+    drop(all);
+    tasks.stop(Duration::from_secs(1)).await;
+    Ok(())
+}
+
+impl Watchers<'_> {
+    /// Starts `count` blocking queries, and returns the bytes by which the server has grown.
+    async fn start(&mut self, count: usize, tasks: &Tasks) -> Result<u64> {
+        for service in 0..SERVICES {
+            self.writer
+                .register(&format!("watched-{service}"), 1_000)
+                .await?;
+        }
+        let empty_bytes = self.server.daemon.resident_bytes()?;
+        for first in (0..count).step_by(QUERIES_PER_SESSION) {
+            let session = Session::new(self.server.rpc(), tasks);
+            for number in first..count.min(first + QUERIES_PER_SESSION) {
+                let (session, responses) = (session.clone(), Arc::clone(&self.responses));
+                self.queries.spawn(async move {
+                    let (service, mut index) = (number % SERVICES, 0);
+                    loop {
+                        index = session
+                            .health(&format!("watched-{service}"), index, 1)
+                            .await?;
+                        let mut responses = responses.lock().expect("no holder panics");
+                        responses.push((service, monotonic()));
+                    }
+                });
+            }
+        }
+        // The first query of each task returns at once.
+        self.take_responses(count).await?;
+        Ok(self
+            .server
+            .daemon
+            .resident_bytes()?
+            .saturating_sub(empty_bytes))
+    }
+
+    /// Changes one service, which must wake exactly its `expected` queries.
+    async fn change(&mut self, round: usize, expected: usize) -> Result<Wakeups> {
+        let (service, port) = (round % SERVICES, 2_000 + u16::try_from(round)?);
+        let (cpu, sent) = (self.server.daemon.cpu_time()?, monotonic());
+        self.writer
+            .register(&format!("watched-{service}"), port)
+            .await?;
+        let responses = self.take_responses(expected).await?;
+        let mut latencies = Latencies::default();
+        for (_, arrival) in responses.iter().filter(|(woken, _)| *woken == service) {
+            latencies.push(arrival.duration_since(sent));
+        }
+        let woken = latencies.len();
+        ensure!(
+            woken == expected,
+            "a change woke {woken} queries, not {expected}"
+        );
+        Ok(Wakeups {
+            latencies,
+            of_other_services: responses.len() - woken,
+            cpu: self.server.daemon.cpu_time()?.saturating_sub(cpu),
+        })
+    }
+
+    /// Waits for `count` responses and then for stragglers, and returns all of them.
+    async fn take_responses(&mut self, count: usize) -> Result<Vec<(usize, Instant)>> {
+        let responses = || self.responses.lock().expect("no holder panics");
+        let arrived = async {
+            let has_enough = async || {
+                let arrived = responses().len();
+                ensure!(arrived >= count, "only {arrived} of {count} responses");
+                Ok(())
+            };
+            retry(WAKE_TIMEOUT, Duration::from_millis(5), has_enough).await?;
+            sleep(GRACE).await;
+            Ok(std::mem::take(&mut *responses()))
+        };
+        tokio::select! {
+            result = arrived => result,
+            Some(ended) = self.queries.join_next() => bail!("a blocking query failed: {ended:?}"),
+        }
+    }
+}
+
+/// Measures reads of three instances, and writes of new services, over one session.
+async fn calls(options: &Options, servers: &mut [Agent], table: &mut Table) -> Result<()> {
+    let tasks = Tasks::new();
+    for (method, is_write) in [("Health.ServiceNodes", false), ("Catalog.Register", true)] {
+        let call = async |session: &mut Session, number| {
+            if is_write {
+                session.register(&format!("new-{number}"), 80).await
+            } else {
+                session.health("web", 0, 3).await.map(drop)
+            }
+        };
+        for streams in [1, 64] {
+            let measure = async |server: &mut Agent, _| {
+                let session = Session::new(server.rpc(), &tasks);
+                // Every round starts from the same catalog.
+                session.deregister_all().await?;
+                for instance in 1..=3 {
+                    session
+                        .register(&format!("web:{instance}"), 8_000 + instance)
+                        .await?;
+                }
+                let load = drive(vec![session; streams], during(options.time), &call);
+                Throughput::measure(slice::from_ref(server), load).await
+            };
+            let results = interleave(options.rounds, servers, measure).await?;
+            let title = format!("`{method}`, {streams} at a time: calls/s");
+            table.median(title, &results, Throughput::rate);
+            table.latencies("… latency", &results, |it| &it.latencies);
+            table.median("… CPU per call, µs", &results, Throughput::server_micros);
+        }
+    }
+    Ok(())
+}

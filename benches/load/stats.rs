@@ -1,0 +1,93 @@
+//! Medians of rounds and quantiles of latencies.
+
+use std::fmt;
+use std::time::Duration;
+
+/// Latencies in whole microseconds, which keeps millions of them small.
+#[derive(Default)]
+pub(crate) struct Latencies(Vec<u32>);
+
+impl Latencies {
+    pub(crate) fn push(&mut self, latency: Duration) {
+        self.0.push(latency.as_micros() as u32);
+    }
+
+    pub(crate) fn merge(&mut self, other: &Self) {
+        self.0.extend(&other.0);
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    pub(crate) fn count_above(&self, limit: Duration) -> usize {
+        let is_above = |micros: &&u32| u128::from(**micros) > limit.as_micros();
+        self.0.iter().filter(is_above).count()
+    }
+}
+
+/// Shows p50, p99 and the maximum.
+impl fmt::Display for Latencies {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Some(last) = self.0.len().checked_sub(1) else {
+            return formatter.write_str("none");
+        };
+        let mut micros = self.0.clone();
+        let [p50, p99, max] = [0.5, 0.99, 1.0].map(|quantile| {
+            let rank = (last as f64 * quantile).round() as usize;
+            f64::from(*micros.select_nth_unstable(rank).1) / 1e3
+        });
+        write!(formatter, "{p50:.3}, {p99:.3}, {max:.1} ms")
+    }
+}
+
+/// The results of one program, one for each round.
+pub(crate) struct Samples<T>(pub(crate) Vec<T>);
+
+impl<T> Samples<T> {
+    /// The median of a metric; NaN without samples.
+    pub(crate) fn median(&self, metric: impl Fn(&T) -> f64) -> f64 {
+        let mut values: Vec<f64> = self.0.iter().map(metric).collect();
+        values.sort_by(f64::total_cmp);
+        match values.len() {
+            0 => f64::NAN,
+            count => values[(count - 1) / 2].midpoint(values[count / 2]),
+        }
+    }
+
+    pub(crate) fn sum(&self, metric: impl Fn(&T) -> usize) -> usize {
+        self.0.iter().map(metric).sum()
+    }
+
+    /// Shows the median of a duration, and its range.
+    pub(crate) fn median_and_range(&self, metric: impl Fn(&T) -> Duration) -> String {
+        let durations = || self.0.iter().map(&metric);
+        let [min, max] = [durations().min(), durations().max()];
+        let [min, max] = [min, max].map(|it| it.unwrap_or_default().as_secs_f64());
+        let median = self.median(|sample| metric(sample).as_secs_f64());
+        format!("{median:.2} s ({min:.2} to {max:.2})")
+    }
+
+    /// Pools the latencies of all rounds.
+    pub(crate) fn latencies(&self, metric: impl Fn(&T) -> &Latencies) -> Latencies {
+        let mut all = Latencies::default();
+        for sample in &self.0 {
+            all.merge(metric(sample));
+        }
+        all
+    }
+}
+
+/// Divides a CPU time among `count` operations, in microseconds.
+pub(crate) fn micros_each(cpu: Duration, count: usize) -> f64 {
+    cpu.as_secs_f64() * 1e6 / count as f64
+}
+
+pub(crate) fn per_second(count: usize, elapsed: Duration) -> f64 {
+    count as f64 / elapsed.as_secs_f64()
+}
+
+/// The share of one core that `cpu` is of `elapsed`.
+pub(crate) fn percent_of_core(cpu: Duration, elapsed: Duration) -> f64 {
+    100.0 * cpu.div_duration_f64(elapsed)
+}

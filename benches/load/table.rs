@@ -1,0 +1,136 @@
+//! Markdown tables with a row for each metric and a column for each program.
+
+use std::fmt::Display;
+
+use itertools::Itertools;
+
+use crate::stats::{Latencies, Samples};
+
+/// A table. The columns for ratios and bars are printed only if some row fills them.
+pub(crate) struct Table {
+    title: String,
+    columns: Vec<String>,
+    rows: Vec<Row>,
+}
+
+/// One metric.
+#[derive(Default)]
+pub(crate) struct Row {
+    title: String,
+    cells: Vec<String>,
+    /// The first column divided by each of the others.
+    ratios: String,
+    bar: &'static str,
+}
+
+impl Table {
+    pub(crate) fn new(title: impl Display, columns: impl IntoIterator<Item: Display>) -> Self {
+        Self {
+            title: title.to_string(),
+            columns: columns.into_iter().map(|name| name.to_string()).collect(),
+            rows: Vec::new(),
+        }
+    }
+
+    pub(crate) fn row(
+        &mut self,
+        title: impl Display,
+        cells: impl IntoIterator<Item: Display>,
+    ) -> &mut Row {
+        self.rows.push(Row {
+            title: title.to_string(),
+            cells: cells.into_iter().map(|cell| cell.to_string()).collect(),
+            ..Row::default()
+        });
+        self.rows.last_mut().expect("a row was just added")
+    }
+
+    /// Adds the median of a metric for each program, with ratios.
+    pub(crate) fn median<T>(
+        &mut self,
+        title: impl Display,
+        results: &[Samples<T>],
+        metric: impl Fn(&T) -> f64,
+    ) -> &mut Row {
+        let medians: Vec<_> = results.iter().map(|it| it.median(&metric)).collect();
+        let row = self.row(title, medians.iter().copied().map(format_number));
+        if let [first, others @ ..] = medians.as_slice() {
+            let ratios = others.iter().map(|other| format!("{:.3}", first / other));
+            row.ratios = ratios.format(", ").to_string();
+        }
+        row
+    }
+
+    /// Adds the sum of a count over all rounds for each program.
+    pub(crate) fn sum<T>(
+        &mut self,
+        title: impl Display,
+        results: &[Samples<T>],
+        metric: impl Fn(&T) -> usize,
+    ) -> &mut Row {
+        self.row(title, results.iter().map(|it| it.sum(&metric)))
+    }
+
+    /// Adds "part of whole" for each program, both summed over all rounds.
+    pub(crate) fn fraction<T>(
+        &mut self,
+        title: impl Display,
+        results: &[Samples<T>],
+        metric: impl Fn(&T) -> (usize, usize),
+    ) -> &mut Row {
+        let cell = |samples: &Samples<T>| {
+            let part = samples.sum(|it| metric(it).0);
+            format!("{part} of {}", samples.sum(|it| metric(it).1))
+        };
+        self.row(title, results.iter().map(cell))
+    }
+
+    /// Adds the quantiles of the latencies of all rounds for each program.
+    pub(crate) fn latencies<T>(
+        &mut self,
+        title: impl Display,
+        results: &[Samples<T>],
+        metric: impl Fn(&T) -> &Latencies,
+    ) -> &mut Row {
+        let cells = results.iter().map(|it| it.latencies(&metric));
+        self.row(format!("{title}: p50, p99, max"), cells)
+    }
+
+    pub(crate) fn print(self) {
+        let has_ratios = self.rows.iter().any(|row| !row.ratios.is_empty());
+        let has_bars = self.rows.iter().any(|row| !row.bar.is_empty());
+        let print_row = |row: &Row| {
+            let cells = [&row.title].into_iter().chain(&row.cells);
+            let cells = cells.chain(has_ratios.then_some(&row.ratios));
+            let mut cells = cells.map(String::as_str).chain(has_bars.then_some(row.bar));
+            println!("| {} |", cells.join(" | "));
+        };
+        let count = 1 + self.columns.len() + usize::from(has_ratios) + usize::from(has_bars);
+        println!();
+        print_row(&Row {
+            title: self.title,
+            ratios: format!("{} / {}", self.columns[0], self.columns[1..].join(", ")),
+            cells: self.columns,
+            bar: "bar",
+        });
+        println!("|{}", "---|".repeat(count));
+        self.rows.iter().for_each(print_row);
+    }
+}
+
+impl Row {
+    /// Sets the target that is printed beside the results.
+    pub(crate) fn bar(&mut self, bar: &'static str) {
+        self.bar = bar;
+    }
+}
+
+/// Rounds to about three significant digits, but never drops a digit before the point.
+fn format_number(number: f64) -> String {
+    let decimals = match number.abs() {
+        100.0.. => 0,
+        10.0.. => 1,
+        _ => 2,
+    };
+    format!("{number:.decimals$}")
+}

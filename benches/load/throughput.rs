@@ -1,0 +1,78 @@
+//! A closed-loop load for request/response protocols: each client sends its next request as soon as
+//! it has a response.
+
+use std::cell::{Cell, RefCell};
+use std::time::Duration;
+
+use anyhow::Result;
+use futures_util::future::try_join_all;
+use herald::clock::monotonic;
+use nix::time::ClockId;
+
+use crate::agent::{Agent, total_cpu};
+use crate::stats::{Latencies, micros_each, per_second};
+
+/// The result of one load.
+pub(crate) struct Throughput {
+    pub(crate) latencies: Latencies,
+    pub(crate) elapsed: Duration,
+    pub(crate) server_cpu: Duration,
+    pub(crate) load_cpu: Duration,
+}
+
+impl Throughput {
+    /// Runs `load`, and counts the CPU that `servers` and this program use meanwhile.
+    pub(crate) async fn measure(
+        servers: &[Agent],
+        load: impl Future<Output = Result<Latencies>>,
+    ) -> Result<Self> {
+        let own_cpu = || ClockId::CLOCK_PROCESS_CPUTIME_ID.now().map(Duration::from);
+        let (server_cpu, load_cpu, start) = (total_cpu(servers)?, own_cpu()?, monotonic());
+        let latencies = load.await?;
+        Ok(Self {
+            latencies,
+            elapsed: start.elapsed(),
+            server_cpu: total_cpu(servers)?.saturating_sub(server_cpu),
+            load_cpu: own_cpu()?.saturating_sub(load_cpu),
+        })
+    }
+
+    pub(crate) fn rate(&self) -> f64 {
+        per_second(self.latencies.len(), self.elapsed)
+    }
+
+    /// Server CPU per request.
+    pub(crate) fn server_micros(&self) -> f64 {
+        micros_each(self.server_cpu, self.latencies.len())
+    }
+
+    /// This program's CPU per request.
+    pub(crate) fn load_micros(&self) -> f64 {
+        micros_each(self.load_cpu, self.latencies.len())
+    }
+}
+
+/// Sends requests numbered from 0 for as long as `proceed` accepts the next number.
+pub(crate) async fn drive<C>(
+    clients: Vec<C>,
+    proceed: impl Fn(usize) -> bool,
+    request: impl AsyncFn(&mut C, usize) -> Result<()>,
+) -> Result<Latencies> {
+    let (next, latencies) = (Cell::new(0), RefCell::new(Latencies::default()));
+    let run_client = async |mut client: C| {
+        while proceed(next.get()) {
+            let sent = monotonic();
+            request(&mut client, next.replace(next.get() + 1)).await?;
+            latencies.borrow_mut().push(sent.elapsed());
+        }
+        anyhow::Ok(())
+    };
+    try_join_all(clients.into_iter().map(run_client)).await?;
+    Ok(latencies.take())
+}
+
+/// Makes a condition for [`drive`] that holds for `time` from now, and for at least one request.
+pub(crate) fn during(time: Duration) -> impl Fn(usize) -> bool {
+    let start = monotonic();
+    move |number| number == 0 || start.elapsed() < time
+}
