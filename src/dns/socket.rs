@@ -445,13 +445,17 @@ mod tests {
 
     #[test]
     fn a_picked_port_is_the_same_for_all_addresses_and_transports() {
-        let mut addresses = vec!["127.0.0.1", "127.0.0.2"];
-        if UdpSocket::bind("[::1]:0").is_ok() {
-            addresses.push("::1");
-        } else {
-            eprintln!("SKIPPED for ::1: this machine has no IPv6");
-        }
-        let bound = bind(&config(&addresses, 0), 2).unwrap();
+        assert_one_port(&["127.0.0.1", "127.0.0.2"]);
+    }
+
+    #[test]
+    #[ignore = "needs IPv6"]
+    fn a_picked_port_is_the_same_for_both_address_families() {
+        assert_one_port(&["127.0.0.1", "127.0.0.2", "::1"]);
+    }
+
+    fn assert_one_port(addresses: &[&str]) {
+        let bound = bind(&config(addresses, 0), 2).unwrap();
         let port = bound[0].address.port();
         assert_ne!(port, 0);
         for address in &bound {

@@ -3,7 +3,7 @@
 //! Long, since datagrams, TCP, the slow path and zones share one running engine and its clients.
 
 use std::io::{ErrorKind, Read, Write};
-use std::net::{IpAddr, TcpStream, UdpSocket};
+use std::net::{TcpStream, UdpSocket};
 use std::num::NonZeroUsize;
 use std::path::Path;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -247,15 +247,6 @@ fn assert_answers(address: SocketAddr, id: u16) {
     assert_eq!(answer[..3], [id.to_be_bytes().as_slice(), &[0x80]].concat());
 }
 
-/// Whether this machine can be asked over IPv6; says so if not.
-fn has_ipv6() -> bool {
-    let has = UdpSocket::bind("[::1]:0").is_ok();
-    if !has {
-        eprintln!("SKIPPED for IPv6: this machine has none");
-    }
-    has
-}
-
 /// Every test of datagrams also runs without batched calls.
 fn both(test: impl Fn(Config)) {
     for batching in [true, false] {
@@ -268,15 +259,19 @@ fn both(test: impl Fn(Config)) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_address_is_answered_over_udp_and_tcp() {
+    assert_every_address_answers(&["127.0.0.1", "127.0.0.2"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs IPv6"]
+async fn addresses_of_both_families_are_answered_over_udp_and_tcp() {
+    assert_every_address_answers(&["127.0.0.1", "127.0.0.2", "::1"]);
+}
+
+fn assert_every_address_answers(addresses: &[&str]) {
     both(|config| {
-        let mut addresses: Vec<IpAddr> = ["127.0.0.1", "127.0.0.2"]
-            .map(|text| text.parse().unwrap())
-            .into();
-        if has_ipv6() {
-            addresses.push("::1".parse().unwrap());
-        }
         let running = identity(&Config {
-            addresses,
+            addresses: addresses.iter().map(|text| text.parse().unwrap()).collect(),
             workers: NonZeroUsize::new(2),
             ..config
         });
@@ -303,10 +298,12 @@ async fn a_wildcard_socket_replies_from_the_address_that_was_asked() {
         assert_answers(SocketAddr::new(host.parse().unwrap(), port), 1);
     }
     running.stop().await;
+}
 
-    if !has_ipv6() {
-        return;
-    }
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs IPv6"]
+async fn an_ipv6_wildcard_socket_replies_from_the_address_that_was_asked() {
     let running = identity(&Config {
         addresses: vec!["::".parse().unwrap()],
         ..config()

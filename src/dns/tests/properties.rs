@@ -146,22 +146,12 @@ fn fuzz(seed: u64, packets: u64) {
     }
 }
 
+/// `HERALD_FUZZ_PACKETS` and `HERALD_FUZZ_SEED` choose how many queries, and which.
 #[test]
 fn thousands_of_broken_queries_get_sound_replies() {
-    fuzz(20, 20_000);
-}
-
-/// `cargo test --release -- --ignored fuzz`; `HERALD_FUZZ_PACKETS` and `HERALD_FUZZ_SEED` choose
-/// how many and which.
-#[test]
-#[ignore = "takes minutes: ten million packets"]
-#[expect(clippy::print_stdout, reason = "a failure is repeated with the seed")]
-fn fuzz_millions_of_broken_queries() {
     let number = |variable: &str| std::env::var(variable).ok()?.parse().ok();
-    let packets = number("HERALD_FUZZ_PACKETS").unwrap_or(10_000_000);
-    let seed = number("HERALD_FUZZ_SEED").unwrap_or_else(rand::random);
-    println!("HERALD_FUZZ_SEED={seed} HERALD_FUZZ_PACKETS={packets}");
-    fuzz(seed, packets);
+    let seed = number("HERALD_FUZZ_SEED").unwrap_or(20);
+    fuzz(seed, number("HERALD_FUZZ_PACKETS").unwrap_or(20_000));
 }
 
 proptest! {
@@ -204,7 +194,7 @@ proptest! {
                 let mut rest = &*name;
                 while let Some((_, above)) = rest.split_once('.') {
                     rest = above;
-                    if !is_in_zone(above) || !asked.insert((above.to_owned(), qtype)) {
+                    if !is_in_zone(above) || !asked.insert(above.to_owned()) {
                         continue;
                     }
                     for qtype in ["A", "NS", "SRV"] {

@@ -17,18 +17,14 @@ use openraft::type_config::TypeConfigExt;
 use crate::raft::types::Types;
 
 const DIRECTORY: &str = "HERALD_TEST_LOG";
-const THIS: &str = "raft::log_store::tests::faults::child";
+/// The test that acts as the child process when [`DIRECTORY`] is set.
+const THIS: &str = "raft::log_store::tests::faults::what_was_acknowledged_survives_a_kill";
 
 /// Appends with 16 in flight, and prints each index that is acknowledged, until it is killed or the
 /// disk fails; then the error.
-#[tokio::test]
-#[ignore = "others start it"]
-async fn child() {
-    let Ok(directory) = std::env::var(DIRECTORY) else {
-        return;
-    };
+async fn run_as_child(directory: &str) {
     let tasks = Tasks::new();
-    let mut log = LogStore::open(Some(Path::new(&directory)), &tasks).unwrap();
+    let mut log = LogStore::open(Some(Path::new(directory)), &tasks).unwrap();
     let mut waiting = std::collections::VecDeque::new();
     for index in 0.. {
         let (caller, told) = Types::oneshot();
@@ -53,7 +49,7 @@ async fn child() {
     let again = append(&mut log, vec![command(1, 0, 1)]).await.unwrap_err();
     println!("later {again}");
     drop(log);
-    match LogStore::open(Some(Path::new(&directory)), &tasks) {
+    match LogStore::open(Some(Path::new(directory)), &tasks) {
         Ok(mut log) => println!("reopened {}", all(&mut log).await.len()),
         Err(error) => println!("not reopened {error}"),
     }
@@ -64,7 +60,7 @@ fn start(directory: &Directory, shell: &str) -> Child {
     let mut command = Command::new("sh");
     command.args(["-c", &format!("{shell} exec \"$0\" \"$@\"")]);
     command.arg(program);
-    command.args([THIS, "--exact", "--ignored", "--nocapture"]);
+    command.args([THIS, "--exact", "--nocapture"]);
     command.env(DIRECTORY, &directory.0);
     command.stdout(Stdio::piped()).stderr(Stdio::null());
     command.spawn().unwrap()
@@ -78,6 +74,9 @@ fn acknowledged(line: &str) -> Option<u64> {
 
 #[tokio::test]
 async fn what_was_acknowledged_survives_a_kill() {
+    if let Ok(directory) = std::env::var(DIRECTORY) {
+        return run_as_child(&directory).await;
+    }
     let directory = Directory::new();
     for lines in [1, 40, 333] {
         drop(fs::remove_dir_all(&directory.0));

@@ -1,7 +1,7 @@
 //! The log of format 1 as a file that every later build must read.
 //!
-//! It was made by `cargo test --lib golden_log_is_written -- --ignored`, and is not made anew: a
-//! change of the format gets a file of its own beside it.
+//! It is never overwritten: a new format gets a file of its own beside it. If the file is missing,
+//! the test writes it and fails.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -35,9 +35,7 @@ fn vote() -> VoteOf<Types> {
     VoteOf::<Types>::new_committed(3, ServerId(7))
 }
 
-#[tokio::test]
-#[ignore = "writes the file that later builds must read"]
-async fn golden_log_is_written() {
+async fn write_golden_log() {
     let directory = Directory::new();
     let mut log = open(&directory, &Tasks::new());
     log.save_vote(&vote()).await.unwrap();
@@ -61,6 +59,10 @@ async fn golden_log_is_written() {
 
 #[tokio::test]
 async fn a_log_of_format_1_reads_as_it_was_written() {
+    if !path().exists() {
+        write_golden_log().await;
+        panic!("wrote {}: commit it", path().display());
+    }
     let directory = Directory::new();
     fs::create_dir_all(&directory.0).unwrap();
     let mut octets = Vec::new();

@@ -2,8 +2,7 @@
 //!
 //! They are under `tests/vectors/stored`. A change that these tests do not survive breaks the log
 //! and the snapshots of everybody who upgrades: make new files beside the old ones instead, never
-//! in their place. `cargo test --lib -- --ignored writes_the_golden_files` makes those that are
-//! missing, and leaves alone those that are there.
+//! in their place. If a file is missing, `all_golden_files_exist` writes it and fails.
 
 use std::fs;
 use std::path::PathBuf;
@@ -162,17 +161,16 @@ fn a_snapshot_from_before_changes_were_counted_is_read_and_written_as_it_was() {
 }
 
 #[test]
-#[ignore = "makes the files that others read; see the top of this file"]
-fn writes_the_golden_files() {
+fn all_golden_files_exist() {
     let commands = commands().into_iter().chain(later_commands());
     let mut files: Vec<_> = commands
         .map(|(file, command)| (file, encode(&command).to_vec()))
         .collect();
     files.push(("catalog_with_changes.snapshot", snapshot_octets()));
     fs::create_dir_all(path("")).unwrap();
-    for (file, octets) in files {
-        if !path(file).exists() {
-            fs::write(path(file), octets).unwrap();
-        }
+    files.retain(|(file, _)| !path(file).exists());
+    for (file, bytes) in &files {
+        fs::write(path(file), bytes).unwrap();
     }
+    assert!(files.is_empty(), "wrote missing files: commit them");
 }
