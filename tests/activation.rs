@@ -1,18 +1,16 @@
 //! Sockets that a parent process holds and hands to one agent after the other, as systemd does.
-//!
-//! Without `python3`, which plays the parent, these tests say so and count as skipped.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::Stdio;
 
+use herald_testkit::Directory;
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::{TcpStream, UdpSocket};
-use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use tokio::process::{Child, ChildStdin, ChildStdout};
 use tokio::time::timeout;
 
 use crate::cli::{LIMIT, command, program, signal};
-use crate::support::directory::Directory;
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/peers/socket_parent.py");
 
@@ -32,35 +30,27 @@ struct Parent {
 }
 
 impl Parent {
-    async fn start() -> Option<Self> {
+    async fn start() -> Self {
         let directory = Directory::new();
-        let parent = Command::new("python3")
-            .args([SCRIPT, &HOST.to_string()])
+        let parent = command("python3".as_ref(), &[SCRIPT, &HOST.to_string()])
             .args([directory.0.join("log").as_os_str(), program().as_os_str()])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            .kill_on_drop(true)
             .spawn();
-        let mut child = match parent {
-            Ok(child) => child,
-            Err(error) => {
-                eprintln!("SKIPPED: python3 is missing ({error})");
-                return None;
-            }
-        };
+        let mut child = parent.expect("python3 is installed");
         let input = child.stdin.take().unwrap();
         let mut output = BufReader::new(child.stdout.take().unwrap()).lines();
         let ports = output.next_line().await.unwrap().expect("it has sockets");
         let (dns, http) = ports.split_once(' ').unwrap();
         let at = |port: &str| SocketAddr::from((HOST, port.parse().unwrap()));
-        Some(Self {
+        Self {
             _child: child,
             input,
             output,
             directory,
             dns: at(dns),
             http: at(http),
-        })
+        }
     }
 
     /// Runs an agent with a service `web`; its process id.
@@ -100,10 +90,9 @@ fn assert_found(answer: &[u8]) {
 }
 
 #[tokio::test]
+#[ignore = "needs python3"]
 async fn what_is_asked_while_no_agent_runs_is_answered_by_the_next_one() {
-    let Some(mut parent) = Parent::start().await else {
-        return;
-    };
+    let mut parent = Parent::start().await;
     for _ in 0..2 {
         // Nothing runs: all of this waits in the sockets.
         let datagram = UdpSocket::bind((HOST, 0)).await.unwrap();
@@ -128,7 +117,7 @@ async fn what_is_asked_while_no_agent_runs_is_answered_by_the_next_one() {
         read.expect("HTTP is answered").unwrap();
         assert!(text.starts_with("HTTP/1.1 200 "), "{text}");
 
-        signal(agent, "TERM").await;
+        signal(agent, "TERM");
         assert_eq!(parent.line().await, "ended");
     }
     let log = std::fs::read_to_string(parent.directory.0.join("log")).unwrap();

@@ -152,7 +152,7 @@ mod dns {
     use herald::client::dig;
 
     use super::*;
-    use crate::support::directory::Directory;
+    use herald_testkit::Directory;
 
     /// Response code, records in authority, and the codes of extended errors.
     fn verdict(answer: &Answer) -> (String, usize, Vec<u16>) {

@@ -1,6 +1,4 @@
 //! The real `dig` (bind9-dnsutils) against a running agent: what operators type must work as it is.
-//!
-//! Without `dig` these tests say so on standard error and count as skipped: nothing was checked.
 
 use std::net::SocketAddr;
 use std::process::Stdio;
@@ -11,8 +9,8 @@ use tokio::process::Command;
 use crate::support::agent::TestAgent;
 use crate::support::eventually;
 
-/// What `dig` prints; `None` if there is no `dig`.
-async fn dig(server: SocketAddr, arguments: &str) -> Option<String> {
+/// What `dig` prints.
+async fn dig(server: SocketAddr, arguments: &str) -> String {
     let output = Command::new("dig")
         .args([
             "-r",
@@ -26,13 +24,7 @@ async fn dig(server: SocketAddr, arguments: &str) -> Option<String> {
         .kill_on_drop(true)
         .output()
         .await;
-    match output {
-        Ok(output) => Some(String::from_utf8(output.stdout).unwrap()),
-        Err(error) => {
-            eprintln!("SKIPPED: dig is missing ({error}); install bind9-dnsutils");
-            None
-        }
-    }
+    String::from_utf8(output.expect("dig is installed").stdout).unwrap()
 }
 
 /// An agent with three instances of `web`, whose own node is registered.
@@ -56,9 +48,7 @@ async fn agent() -> TestAgent {
 async fn check(cases: &[(&str, &[&str])]) {
     let agent = agent().await;
     for (arguments, expected) in cases {
-        let Some(output) = dig(agent.dns(), arguments).await else {
-            break;
-        };
+        let output = dig(agent.dns(), arguments).await;
         let squeezed: Vec<String> = output
             .lines()
             .map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "))
@@ -81,6 +71,7 @@ async fn check(cases: &[(&str, &[&str])]) {
 }
 
 #[tokio::test]
+#[ignore = "needs dig"]
 async fn services_are_answered() {
     check(&[
         (
@@ -106,6 +97,7 @@ async fn services_are_answered() {
 }
 
 #[tokio::test]
+#[ignore = "needs dig"]
 async fn nodes_are_answered() {
     check(&[
         (
@@ -126,6 +118,7 @@ async fn nodes_are_answered() {
 }
 
 #[tokio::test]
+#[ignore = "needs dig"]
 async fn the_zone_describes_itself() {
     check(&[
         (
@@ -144,6 +137,7 @@ async fn the_zone_describes_itself() {
 }
 
 #[tokio::test]
+#[ignore = "needs dig"]
 async fn negative_answers_are_clear() {
     check(&[
         (
@@ -169,6 +163,7 @@ async fn negative_answers_are_clear() {
 }
 
 #[tokio::test]
+#[ignore = "needs dig"]
 async fn edns_is_obeyed() {
     check(&[
         ("+noedns web.service.consul A", &["ADDITIONAL: 0"]),

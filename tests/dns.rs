@@ -434,7 +434,7 @@ async fn a_second_agent_on_the_port_fails_and_names_it() {
 
 #[tokio::test]
 async fn static_zones_are_answered_beside_the_catalog() {
-    let zones = crate::support::directory::Directory::new();
+    let zones = herald_testkit::Directory::new();
     zones.write(
         "corp.example.zone",
         "$TTL 60\n@ IN SOA ns.corp.example. admin.corp.example. 1 3600 600 86400 60\n\

@@ -248,15 +248,22 @@ async fn a_flood_of_random_names_pushes_nothing_out() {
     pair.register("web1", "10.0.0.1", json!({"Service": "web"}))
         .await;
     assert_eq!(pair.data("web.service.consul A").await, ["10.0.0.1"]);
-    for batch in 0..200 {
-        let names: Vec<_> = (0..100)
+    // Flood until there were more denials than the negative cache holds.
+    let mut denials = 0;
+    for batch in 0..1_000 {
+        let names: Vec<_> = (0..40)
             .map(|it| format!("x{batch}-{it}.service.consul A"))
             .collect();
         let answers = join_all(names.iter().map(|name| pair.client.ask(name))).await;
-        for answer in answers {
-            assert!(["NXDOMAIN", "SERVFAIL"].contains(&code(&answer).as_str()));
+        for code in answers.iter().map(code) {
+            assert!(["NXDOMAIN", "SERVFAIL"].contains(&code.as_str()));
+            denials += usize::from(code == "NXDOMAIN");
+        }
+        if denials > 4_200 {
+            break;
         }
     }
+    assert!(denials > 4_200, "{denials}");
     assert_eq!(pair.data("web.service.consul A").await, ["10.0.0.1"]);
     assert!(pair.figure("herald_views_missing").await <= 4_096.0);
     assert!(pair.figure("herald_views ").await < 10.0);

@@ -13,11 +13,11 @@ use herald::types::{
     Address, Check, CheckType, Meta, NODE_MAINTENANCE, Node, SERVICE_MAINTENANCE, Service, Status,
     Weights,
 };
+use herald_testkit::Directory;
 use prometheus_client::metrics::counter::Counter;
 use serde_json::{Value, json};
 
 use crate::support::agent::TestAgent;
-use crate::support::directory::Directory;
 use crate::support::http::get;
 
 fn node(name: &str, address: &str) -> Node {

@@ -3,13 +3,13 @@
 
 use std::time::Duration;
 
+use herald_testkit::Directory;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::support::agent::TestAgent;
 use crate::support::cluster::TestCluster;
-use crate::support::directory::Directory;
 use crate::support::eventually;
 use crate::support::http::{Connection, get, put};
 
@@ -379,7 +379,7 @@ async fn a_reload_bounds_the_agents_connections_of_one_address() {
 #[tokio::test]
 async fn where_few_sockets_may_be_open_one_address_leaves_places_to_others() {
     let limits = "-hcl=limits { http_max_conns_per_client = 0 rpc_max_conns_per_client = 0 }";
-    let mut server = TestCluster::empty(64).prepare("s1", 1, &["-bootstrap", limits]);
+    let mut server = TestCluster::empty().prepare("s1", 1, &["-bootstrap", limits]);
     let words = ["sh", "-c", "ulimit -n 1024 && exec \"$0\" \"$@\""];
     server.behind = words.map(str::to_owned).to_vec();
     server.start();

@@ -4,12 +4,12 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
+use herald_testkit::Directory;
 use serde_json::json;
 use tokio::task::JoinSet;
 
 use crate::cli::agent::Running;
 use crate::cli::program;
-use crate::support::directory::Directory;
 use crate::support::eventually;
 use crate::support::http::{get, put};
 

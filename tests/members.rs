@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use herald_testkit::Directory;
 use hickory_proto::op::ResponseCode;
 use serde_json::Value;
 
@@ -9,7 +10,6 @@ use crate::cli::agent::Running;
 use crate::cli::{program, signal};
 use crate::gossip::{setup, tags};
 use crate::support::agent::TestAgent;
-use crate::support::directory::Directory;
 use crate::support::eventually;
 use crate::support::http::{get, put};
 
@@ -155,7 +155,7 @@ async fn a_client_agent_takes_leave_on_a_signal_and_answers_until_it_is_gone() {
     let (agent, directory) = (TestAgent::start().await, Directory::new());
     let running = client(&agent, &directory.0, &[]).await;
     eventually(async || lan(&agent).await == ["c1 1", "n1 1"]).await;
-    signal(running.child.id().unwrap(), "TERM").await;
+    signal(running.child.id().unwrap(), "TERM");
     // Others know that it has left while it still waits for the news to spread.
     eventually(async || lan(&agent).await == ["c1 3", "n1 1"]).await;
     assert_eq!(running.ask("consul SOA").await.len(), 1);
@@ -174,7 +174,7 @@ async fn another_signal_ends_an_agent_that_takes_leave() {
     let id = running.child.id().unwrap();
     // Those that come right after the first belong to it; then one is another.
     eventually(async || {
-        signal(id, "INT").await;
+        signal(id, "INT");
         running.child.try_wait().unwrap().is_some()
     })
     .await;

@@ -1,12 +1,12 @@
 //! Who has the name of a node: an agent that comes back elsewhere, another machine in its place, and a
 //! second one that nobody meant to have that name.
 
+use herald_testkit::Directory;
 use serde_json::json;
 
 use crate::cli::agent::Running;
 use crate::cli::program;
 use crate::support::agent::TestAgent;
-use crate::support::directory::Directory;
 use crate::support::eventually;
 use crate::support::http::get;
 

@@ -2,36 +2,20 @@
 //!
 //! They are looked for where `.ci/run` installs them, `target/peers/<name>`.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use herald_testkit::Directory;
 use tokio::process::Command;
 
 use crate::support::agent::TestAgent;
-use crate::support::directory::Directory;
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/peers/consul_client.py");
 
-/// Where a client is installed; says so if it is not.
-fn installed(name: &str) -> Option<PathBuf> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("target/peers")
-        .join(name);
-    if path.join("consul").is_dir() {
-        return Some(path);
-    }
-    eprintln!(
-        "SKIPPED: {name} is not installed; python3 -m pip install --target {} {name}",
-        path.display()
-    );
-    None
-}
-
 async fn drive(name: &str) {
-    let Some(path) = installed(name) else {
-        return;
-    };
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("target/peers/{name}"));
+    assert!(path.join("consul").is_dir(), "run .ci/run install");
     let directory = Directory::new();
     directory.write("test.json", r#"{"encrypt": "AAAAAAAAAAAAAAAAAAAAAA=="}"#);
     let agent = TestAgent::reading(&directory).await;
@@ -58,11 +42,13 @@ async fn drive(name: &str) {
 }
 
 #[tokio::test]
+#[ignore = "needs python-consul"]
 async fn python_consul_finds_what_it_relies_on() {
     drive("python-consul").await;
 }
 
 #[tokio::test]
+#[ignore = "needs py-consul"]
 async fn py_consul_finds_what_it_relies_on() {
     drive("py-consul").await;
 }

@@ -57,7 +57,7 @@ async fn a_server_and_its_client_agent_answer_as_recorded() {
     let id = |number| format!("-node-id=00000000-0000-4000-8000-00000000000{number}");
     // A busy machine must not make either agent fail meanwhile.
     let patient = "-hcl=gossip_lan { suspicion_mult = 100 }";
-    let mut cluster = TestCluster::empty(181);
+    let mut cluster = TestCluster::empty();
     cluster.add(1, &["-bootstrap", "-ui", patient, &id(1)]);
     let client = cluster.client_with("w1", 2, &["-ui", patient, &id(2)]);
     let server = &cluster.servers[0];

@@ -7,13 +7,13 @@ use std::time::Duration;
 use herald::client::Transport;
 use herald::client::dns::{Answer, Question, ask, ask_pipelined};
 use herald::clock;
+use herald_testkit::Directory;
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::RecordType;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::support::agent::{LIMIT, TestAgent};
-use crate::support::directory::Directory;
 use crate::support::eventually;
 use crate::support::http::{get, request};
 

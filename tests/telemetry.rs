@@ -494,7 +494,7 @@ mod machine {
 
     #[tokio::test]
     async fn the_host_is_described_in_the_shape_that_clients_decode() {
-        let directory = crate::support::directory::Directory::new();
+        let directory = herald_testkit::Directory::new();
         let data_dir = directory.0.join("data");
         let config = json!({"data_dir": data_dir.to_str().unwrap()}).to_string();
         let agent = TestAgent::with(&config).await;

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use herald::client::Transport;
 use herald::clock;
+use herald_testkit::Directory;
 use hickory_proto::op::{Message, OpCode, ResponseCode};
 use hickory_proto::rr::RData;
 use serde_json::{Value, json};
 use tokio::net::UdpSocket;
 
 use crate::support::agent::{LIMIT, TestAgent};
-use crate::support::directory::Directory;
 use crate::support::eventually;
 
 async fn serial(agent: &TestAgent) -> u32 {

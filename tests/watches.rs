@@ -3,11 +3,11 @@
 use std::sync::{Arc, Mutex};
 
 use herald::client::kv::{Condition, KvClient};
+use herald_testkit::Directory;
 use serde_json::{Value, json};
 
 use crate::cli::herald;
 use crate::support::agent::TestAgent;
-use crate::support::directory::Directory;
 use crate::support::eventually;
 use crate::support::http::get;
 use crate::support::peers::{Identity, Peer, answer};

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use herald::client::Transport;
 use herald::client::dns::{self, Question};
+use herald_testkit::Directory;
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::TcpStream;
@@ -14,7 +15,6 @@ use tokio::process::{Child, ChildStdout};
 
 use super::{LIMIT, ask, command, finish, herald, program, signal};
 use crate::support::agent::TestAgent;
-use crate::support::directory::Directory;
 use crate::support::eventually;
 use crate::support::http::put;
 
@@ -357,7 +357,7 @@ impl Running {
     /// Sends a signal and returns the exit code, the time until then, and the lines since the
     /// start.
     pub(crate) async fn end(self, name: &str) -> (i32, Duration, Vec<String>) {
-        signal(self.child.id().unwrap(), name).await;
+        signal(self.child.id().unwrap(), name);
         self.ended().await
     }
 
@@ -568,16 +568,16 @@ async fn a_hangup_reloads_and_does_not_end_an_agent() {
     let mut agent = Running::start(program(), &arguments).await;
     let id = agent.child.id().unwrap();
     directory.write("a.json", r#"{"log_level": "error", "datacenter": "other"}"#);
-    signal(id, "HUP").await;
+    signal(id, "HUP");
     agent.line_with(&["[INFO]  agent: ", "hangup"]).await;
     // The log itself is quieter after this; what follows is the last that INFO lets through.
     directory.write("a.json", r#"{"log_level": "warn", "datacenter": "other"}"#);
-    signal(id, "HUP").await;
+    signal(id, "HUP");
     agent
         .line_with(&["[WARN]  agent: ", "take a restart to change: datacenter"])
         .await;
     directory.write("a.json", "{\n\"serevr\": true}");
-    signal(id, "HUP").await;
+    signal(id, "HUP");
     agent
         .line_with(&[
             "[ERROR] agent: ",
@@ -780,7 +780,7 @@ async fn the_demonstration_stays_if_asked_and_says_what_to_type() {
     tokio::time::timeout(LIMIT, read)
         .await
         .expect("it comes to the end in time");
-    signal(child.id().unwrap(), "TERM").await;
+    signal(child.id().unwrap(), "TERM");
     let status = tokio::time::timeout(LIMIT, child.wait()).await;
     assert!(status.expect("it ends in time").unwrap().success());
 }
@@ -789,7 +789,7 @@ async fn the_demonstration_stays_if_asked_and_says_what_to_type() {
 async fn a_signal_sent_twice_at_once_still_lets_the_agent_end_in_order() {
     let agent = Running::start(program(), &["-dev"]).await;
     let id = agent.child.id().unwrap();
-    signal(id, "TERM").await;
+    signal(id, "TERM");
     let (code, _, lines) = agent.end("TERM").await;
     assert_eq!(code, 0);
     assert!(

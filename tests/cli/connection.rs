@@ -2,9 +2,10 @@
 
 use std::net::SocketAddr;
 
+use herald_testkit::Directory;
+
 use super::{ask, herald, herald_with};
 use crate::support::agent::TestAgent;
-use crate::support::directory::Directory;
 use crate::support::front::{Authority, Front};
 use crate::support::script::{Script, status};
 

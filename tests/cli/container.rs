@@ -1,8 +1,9 @@
 //! The entry point of the image, without an engine. `tests/shipping/containers` runs it in Docker.
 
+use herald_testkit::Directory;
+
 use super::agent::Running;
 use super::{command, herald, herald_with, program, signal};
-use crate::support::directory::Directory;
 
 #[tokio::test]
 async fn an_agent_gets_directories_local_config_and_signals() {
@@ -22,7 +23,7 @@ async fn an_agent_gets_directories_local_config_and_signals() {
 
     let variables = [("HERALD_HTTP_ADDR_FILE", address_file.to_str().unwrap())];
     let members = herald_with(&variables, &["container", "members"]).await;
-    signal(agent.child.id().unwrap(), "HUP").await;
+    signal(agent.child.id().unwrap(), "HUP");
     agent.line_with(&["signal=hangup"]).await;
     assert_eq!(agent.end("TERM").await.0, 0);
 

@@ -4,11 +4,11 @@ use std::fs::File;
 use std::path::Path;
 use std::process::Stdio;
 
+use herald_testkit::Directory;
 use tokio::process::Command;
 
 use super::{Finished, ask, command, finish, herald, program, signal};
 use crate::support::agent::TestAgent;
-use crate::support::directory::Directory;
 use crate::support::eventually;
 use crate::support::http::get;
 
@@ -104,7 +104,7 @@ async fn an_interruption_ends_the_command_on_the_agents() {
     let mut command = exec(&agent, &["-wait=1s", &script]);
     let child = command.stderr(Stdio::piped()).spawn().unwrap();
     eventually(async || !directory.lines("pid").is_empty()).await;
-    signal(child.id().unwrap(), "INT").await;
+    signal(child.id().unwrap(), "INT");
     Finished::from(child.wait_with_output().await.unwrap()).is(1, "", "Interrupted\n");
     let process = Path::new("/proc").join(&directory.lines("pid")[0]);
     // Without an executable it has ended, though nobody may have reaped it yet.

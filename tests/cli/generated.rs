@@ -1,9 +1,8 @@
 //! Completions and manual pages.
 
-use std::process::Stdio;
+use herald_testkit::Directory;
 
 use super::{command, finish, herald};
-use crate::support::directory::Directory;
 
 /// Completes the last of `words` in bash.
 async fn complete(words: &[&str]) -> Vec<String> {
@@ -41,37 +40,23 @@ async fn bash_completes_commands_and_flags_with_one_dash() {
 }
 
 #[tokio::test]
+#[ignore = "needs zsh and fish"]
 async fn other_shells_take_their_scripts() {
     for shell in ["zsh", "fish"] {
         let script = herald(&["completion", shell]).await;
         assert_eq!((script.code, script.err.as_str()), (0, ""));
         let directory = Directory::new();
         let file = directory.write("script", &script.out);
-        let mut check = command(shell.as_ref(), &["-n", file.to_str().unwrap()]);
-        check.stdout(Stdio::null());
-        if check.spawn().is_err() {
-            eprintln!("SKIPPED: {shell} is not installed, its completion is not tried");
-            continue;
-        }
-        let finished = finish(check).await;
-        finished.is(0, "", "");
+        let check = command(shell.as_ref(), &["-n", file.to_str().unwrap()]);
+        finish(check).await.is(0, "", "");
     }
 }
 
 #[tokio::test]
+#[ignore = "needs fish"]
 async fn fish_completes_flags_with_one_dash() {
     let script = herald(&["completion", "fish"]).await.out;
     let ask = script + "\ncomplete -C 'herald members -wa'; complete -C 'herald catalog no'\n";
-    let mut fish = command("fish".as_ref(), &["-c", &ask]);
-    if fish
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .spawn()
-        .is_err()
-    {
-        eprintln!("SKIPPED: fish is not installed, its completion is not tried");
-        return;
-    }
     let finished = finish(command("fish".as_ref(), &["-c", &ask])).await;
     finished.is(
         0,

@@ -2,11 +2,11 @@
 
 use std::fs::File;
 
+use herald_testkit::Directory;
 use serde_json::{Value, json};
 
 use super::{ask, command, finish, herald, program};
 use crate::support::agent::TestAgent;
-use crate::support::directory::Directory;
 use crate::support::http::get;
 
 const EXPORT: &str = "[

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use herald::client::http::HttpClient;
 use herald::client::session::{Behavior, SessionClient, SessionLoss};
+use herald_testkit::Directory;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
@@ -15,7 +16,6 @@ use tokio::time::timeout;
 
 use super::{Finished, LIMIT, ask, command, finish, program, signal};
 use crate::support::agent::TestAgent;
-use crate::support::directory::Directory;
 use crate::support::eventually;
 use crate::support::front::Front;
 use crate::support::http::get;
@@ -60,8 +60,8 @@ impl Contender {
         output.expect("all of it ends in time").unwrap().into()
     }
 
-    async fn signal(&self, name: &str) {
-        signal(self.0.id().unwrap(), name).await;
+    fn signal(&self, name: &str) {
+        signal(self.0.id().unwrap(), name);
     }
 }
 
@@ -133,7 +133,7 @@ async fn a_long_command_runs_and_a_hangup_leaves_no_worker_behind() {
         u64::from_str_radix(caught.unwrap().trim(), 16).unwrap() & 1 == 1
     })
     .await;
-    holder.signal("HUP").await;
+    holder.signal("HUP");
     assert_eq!(holder.finish().await.code, 0);
     stop_clean(agent).await;
 }
@@ -198,7 +198,7 @@ async fn contenders_wait_until_a_timeout_a_signal_or_their_turn() {
         contender.says("Attempting lock acquisition").await
     };
     let (interrupted, second) = (waiting().await, waiting().await);
-    interrupted.signal("INT").await;
+    interrupted.signal("INT");
     interrupted.finish().await.is(1, "", TIMED_OUT);
     first.finish().await.is(0, "", "");
     assert_eq!(second.says("held").await.finish().await.code, 0);
@@ -254,7 +254,7 @@ async fn a_signal_ends_the_program_and_releases_the_lock() {
     let agent = TestAgent::settled().await;
     for name in ["INT", "TERM"] {
         let holder = holder(agent.http_address(), "-timeout=5s", LINGER).await;
-        holder.signal(name).await;
+        holder.signal(name);
         holder.finish().await.is(0, "", TERMINATED);
     }
     stop_clean(agent).await;
@@ -265,7 +265,7 @@ async fn a_process_that_ignores_sigterm_is_killed_before_the_lock_is_released() 
     let agent = TestAgent::settled().await;
     let script = "(trap '' TERM; echo held; sleep 60) & wait";
     let holder = holder(agent.http_address(), "", script).await;
-    holder.signal("TERM").await;
+    holder.signal("TERM");
     let finished = run(&agent, "-timeout=200ms", "echo ran").await;
     finished.is(1, "", TIMED_OUT);
     holder.finish().await.is(0, "", TERMINATED);
@@ -286,7 +286,7 @@ async fn the_program_does_not_outlive_a_killed_command() {
             .count()
     };
     eventually(async || count() == 2).await;
-    holder.signal("KILL").await;
+    holder.signal("KILL");
     let output = timeout(LIMIT, holder.0.wait_with_output()).await;
     output.expect("the whole group ends").unwrap();
     agent.stop().await;

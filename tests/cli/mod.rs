@@ -17,9 +17,11 @@ mod usage;
 mod watch;
 
 use std::path::Path;
-use std::process::{Output, Stdio};
+use std::process::Output;
 use std::time::Duration;
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use tokio::process::Command;
 
 use crate::support::agent::TestAgent;
@@ -28,17 +30,8 @@ use crate::support::agent::TestAgent;
 pub(crate) const LIMIT: Duration = Duration::from_secs(30);
 
 pub(crate) fn command(program: &Path, arguments: &[&str]) -> Command {
-    let mut command = Command::new(program);
-    command
-        .args(arguments)
-        .kill_on_drop(true)
-        .stdin(Stdio::null());
-    // What the developer's own shell sets must not decide a test.
-    for (name, _) in std::env::vars() {
-        if name.starts_with("CONSUL_") || name.starts_with("HERALD_") {
-            command.env_remove(name);
-        }
-    }
+    let mut command = Command::from(herald_testkit::command(program));
+    command.args(arguments).kill_on_drop(true);
     command
 }
 
@@ -95,10 +88,9 @@ pub(crate) async fn ask(agent: &TestAgent, arguments: &str) -> Finished {
 }
 
 /// Sends the signal `name` to the process `id`, which the test started.
-pub(crate) async fn signal(id: u32, name: &str) {
-    let mut kill = Command::new("kill");
-    let status = kill.args(["-s", name, &id.to_string()]).status().await;
-    assert!(status.unwrap().success());
+pub(crate) fn signal(id: u32, name: &str) {
+    let signal: Signal = format!("SIG{name}").parse().unwrap();
+    kill(Pid::from_raw(id.cast_signed()), signal).unwrap();
 }
 
 pub(crate) fn program() -> &'static Path {

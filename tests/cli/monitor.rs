@@ -100,7 +100,7 @@ async fn flags_become_parameters() {
 async fn an_interruption_ends_it_well() {
     for name in ["INT", "TERM"] {
         let (child, stream, mut out) = watching().await;
-        signal(child.id().unwrap(), name).await;
+        signal(child.id().unwrap(), name);
         assert_eq!(code(child).await, Some(0));
         let mut rest = String::new();
         out.read_to_string(&mut rest).await.unwrap();

@@ -2,11 +2,11 @@
 
 use std::net::SocketAddr;
 
+use herald_testkit::Directory;
 use serde_json::json;
 
 use super::{ask, herald};
 use crate::support::agent::TestAgent;
-use crate::support::directory::Directory;
 use crate::support::script::{Script, status};
 
 #[tokio::test]

@@ -2,12 +2,12 @@
 
 use std::process::Stdio;
 
+use herald_testkit::Directory;
 use serde_json::json;
 use tokio::process::Child;
 
 use super::{LIMIT, ask, command, herald, program, signal};
 use crate::support::agent::TestAgent;
-use crate::support::directory::Directory;
 use crate::support::eventually;
 use crate::support::script::{Script, indexed, status};
 
@@ -86,7 +86,7 @@ async fn a_program_is_run_now_and_at_each_change() {
         indexes.len() >= 2 && indexes.is_sorted_by(|one, next| one < next),
         "{indexes:?}"
     );
-    signal(child.id().unwrap(), "INT").await;
+    signal(child.id().unwrap(), "INT");
     assert_eq!(code(child).await, Some(0));
     agent.stop().await;
 }
@@ -122,7 +122,7 @@ async fn keys_are_shown_and_followed() {
     ask(&agent, "watch -type=key -key=a/b")
         .await
         .is(0, &shown, "");
-    signal(child.id().unwrap(), "INT").await;
+    signal(child.id().unwrap(), "INT");
     assert_eq!(code(child).await, Some(0));
     agent.stop().await;
 }
@@ -164,7 +164,7 @@ async fn a_program_gets_each_event_once() {
             r#"[{"ID":"d"}]"#
         ]
     );
-    signal(child.id().unwrap(), "TERM").await;
+    signal(child.id().unwrap(), "TERM");
     assert_eq!(code(child).await, Some(0));
 }
 
@@ -199,7 +199,7 @@ async fn an_index_that_goes_back_begins_again() {
         directory.lines("seen"),
         ["10 {\"a\":[]}", "5 {\"b\":[]}", "6 {\"c\":[]}"]
     );
-    signal(child.id().unwrap(), "TERM").await;
+    signal(child.id().unwrap(), "TERM");
     assert_eq!(code(child).await, Some(0));
 }
 

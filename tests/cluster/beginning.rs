@@ -2,17 +2,18 @@
 
 use std::net::Ipv4Addr;
 
+use herald_testkit::Directory;
 use serde_json::json;
 
 use crate::support::cluster::{Server, TestCluster, within};
-use crate::support::directory::Directory;
 use crate::support::load::Load;
+use crate::support::loopback;
 
 const WEB: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
 
 #[tokio::test]
 async fn three_servers_choose_one_and_each_takes_and_answers_everything() {
-    let cluster = TestCluster::start(1, 3).await;
+    let cluster = TestCluster::start(3).await;
     cluster.all_have_voters(&["s1", "s2", "s3"]).await;
     for (service, server) in ["one", "two", "three"].iter().zip(&cluster.servers) {
         server.register(service, WEB).await.unwrap();
@@ -39,7 +40,7 @@ async fn three_servers_choose_one_and_each_takes_and_answers_everything() {
 
 #[tokio::test]
 async fn the_commands_of_common_guides_make_a_cluster_of_three_and_a_client() {
-    let ip = |number| TestCluster::ip(2, number);
+    let ip = |number| loopback(number);
     let spawn = |number: u8, server: bool, further: String| {
         let (name, directory) = (format!("guide{number}"), Directory::new());
         let data = directory.0.join("data");
@@ -58,7 +59,7 @@ async fn the_commands_of_common_guides_make_a_cluster_of_three_and_a_client() {
         Server::spawn(&name, ip(number), directory, &words)
     };
     let join = || format!("--join {}", ip(1));
-    let mut cluster = TestCluster::empty(2);
+    let mut cluster = TestCluster::empty();
     cluster
         .servers
         .push(spawn(1, true, "--bootstrap-expect=3".to_owned()));
@@ -82,7 +83,7 @@ async fn the_commands_of_common_guides_make_a_cluster_of_three_and_a_client() {
 
 #[tokio::test]
 async fn servers_that_expect_different_numbers_name_each_other_and_begin_nothing() {
-    let mut cluster = TestCluster::empty(3);
+    let mut cluster = TestCluster::empty();
     cluster.add(1, &["-bootstrap-expect=2"]);
     cluster.add(2, &["-bootstrap-expect=3"]);
     let [first, second] = &*cluster.servers else {
@@ -100,7 +101,7 @@ async fn servers_that_expect_different_numbers_name_each_other_and_begin_nothing
 
 #[tokio::test]
 async fn a_fourth_server_is_a_spare_and_votes_together_with_a_fifth() {
-    let mut cluster = TestCluster::start(4, 3).await;
+    let mut cluster = TestCluster::start(3).await;
     let load = Load::begin(&cluster).await;
     let leader = cluster.elects().await;
     cluster.servers[leader].register("web", WEB).await.unwrap();
@@ -120,7 +121,7 @@ async fn a_fourth_server_is_a_spare_and_votes_together_with_a_fifth() {
 
 #[tokio::test]
 async fn a_server_with_a_log_does_not_found_another_cluster() {
-    let mut cluster = TestCluster::empty(5);
+    let mut cluster = TestCluster::empty();
     cluster.add(1, &["-bootstrap-expect=1"]);
     cluster.elects().await;
     let load = Load::begin(&cluster).await;

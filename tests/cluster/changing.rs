@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use crate::support::cluster::{Server, TestCluster, within};
 use crate::support::load::Load;
+use crate::support::loopback;
 
 const WEB: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
 
@@ -22,7 +23,7 @@ async fn id_of(server: &Server, name: &str) -> Option<String> {
 
 #[tokio::test]
 async fn a_rebuilt_machine_takes_its_place_again() {
-    let mut cluster = TestCluster::start(21, 3).await;
+    let mut cluster = TestCluster::start(3).await;
     let load = Load::begin(&cluster).await;
     cluster.servers[0].register("web", WEB).await.unwrap();
     cluster.all_have_voters(&["s1", "s2", "s3"]).await;
@@ -61,7 +62,7 @@ async fn a_rebuilt_machine_takes_its_place_again() {
 
 #[tokio::test]
 async fn a_machine_is_replaced_and_then_another_one_dies() {
-    let mut cluster = TestCluster::start(25, 3).await;
+    let mut cluster = TestCluster::start(3).await;
     cluster.servers[0].register("web", WEB).await.unwrap();
     cluster.all_have_voters(&["s1", "s2", "s3"]).await;
     cluster.servers[2].kill();
@@ -77,7 +78,7 @@ async fn a_machine_is_replaced_and_then_another_one_dies() {
 
 #[tokio::test]
 async fn five_servers_survive_three_deaths_one_after_the_other() {
-    let mut cluster = TestCluster::start(26, 5).await;
+    let mut cluster = TestCluster::start(5).await;
     cluster
         .all_have_voters(&["s1", "s2", "s3", "s4", "s5"])
         .await;
@@ -120,7 +121,7 @@ fn recover(server: &Server, keep: &[&str]) -> String {
 
 #[tokio::test]
 async fn a_cluster_that_has_lost_its_majority_goes_on_from_one_server() {
-    let mut cluster = TestCluster::start(27, 3).await;
+    let mut cluster = TestCluster::start(3).await;
     cluster.servers[0].register("web", WEB).await.unwrap();
     cluster.all_answer("web", &[WEB]).await;
     let first = id_of(&cluster.servers[0], "s1").await.unwrap();
@@ -148,7 +149,7 @@ async fn a_cluster_that_has_lost_its_majority_goes_on_from_one_server() {
 
 #[tokio::test]
 async fn a_recovery_that_keeps_an_unknown_server_or_several_changes_nothing() {
-    let mut cluster = TestCluster::start(29, 1).await;
+    let mut cluster = TestCluster::start(1).await;
     cluster.servers[0].register("web", WEB).await.unwrap();
     let own = id_of(&cluster.servers[0], "s1").await.unwrap();
     cluster.servers[0].kill();
@@ -166,11 +167,11 @@ async fn a_recovery_that_keeps_an_unknown_server_or_several_changes_nothing() {
 
 #[tokio::test]
 async fn a_server_with_another_address_is_found_there() {
-    let mut cluster = TestCluster::start(22, 3).await;
+    let mut cluster = TestCluster::start(3).await;
     let load = Load::begin(&cluster).await;
     cluster.servers[0].register("web", WEB).await.unwrap();
     cluster.servers[2].kill();
-    let elsewhere = TestCluster::ip(22, 33);
+    let elsewhere = loopback(33);
     cluster.servers[2].start_at(elsewhere);
     let moved = ("s3".to_owned(), format!("{elsewhere}:8300"));
     within(async || {
@@ -193,14 +194,14 @@ async fn a_server_with_another_address_is_found_there() {
 
 #[tokio::test]
 async fn servers_that_all_return_at_other_addresses_find_each_other() {
-    let mut cluster = TestCluster::start(28, 3).await;
+    let mut cluster = TestCluster::start(3).await;
     cluster.servers[0].register("web", WEB).await.unwrap();
     cluster.all_answer("web", &[WEB]).await;
     for server in &mut cluster.servers {
         server.kill();
     }
     // The log has none of these addresses, and nobody leads who could write them down.
-    let places: Vec<_> = (31..=33).map(|last| TestCluster::ip(28, last)).collect();
+    let places: Vec<_> = (31..=33).map(loopback).collect();
     for (server, ip) in cluster.servers.iter_mut().zip(&places) {
         server.join_at(&places);
         server.start_at(*ip);
@@ -216,7 +217,9 @@ async fn servers_that_all_return_at_other_addresses_find_each_other() {
 
 #[tokio::test]
 async fn who_leaves_is_a_voter_no_more_also_the_leader() {
-    let mut cluster = TestCluster::start(23, 3).await;
+    // Leaving the WAN pool would add three seconds to each leave.
+    let quick = "-hcl=ports { serf_wan = -1 } performance { leave_drain_time = \"1s\" }";
+    let mut cluster = TestCluster::start_with(3, &[quick]).await;
     let load = Load::begin(&cluster).await;
     let mut places = vec![0, 1, 2];
     for left in ["two", "one"] {
@@ -238,7 +241,7 @@ async fn who_leaves_is_a_voter_no_more_also_the_leader() {
 
 #[tokio::test]
 async fn a_spare_that_leaves_does_not_say_that_nobody_leads() {
-    let mut cluster = TestCluster::start(65, 1).await;
+    let mut cluster = TestCluster::start(1).await;
     cluster.servers[0].register("web", WEB).await.unwrap();
     cluster.add(2, &[]);
     cluster.all_answer("web", &[WEB]).await;
@@ -251,7 +254,7 @@ async fn a_spare_that_leaves_does_not_say_that_nobody_leads() {
 
 #[tokio::test]
 async fn who_failed_keeps_its_vote_until_an_operator_takes_it() {
-    let mut cluster = TestCluster::start(24, 3).await;
+    let mut cluster = TestCluster::start(3).await;
     let load = Load::begin(&cluster).await;
     cluster.servers[2].kill();
     let leader = cluster.elects().await;

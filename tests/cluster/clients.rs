@@ -42,7 +42,7 @@ async fn check(agent: &Server) -> Option<(String, String)> {
 
 #[tokio::test]
 async fn clients_answer_what_servers_have_and_go_on_without_them() {
-    let mut cluster = TestCluster::start(61, 3).await;
+    let mut cluster = TestCluster::start(3).await;
     let load = Load::begin(&cluster).await;
     let (mut one, two) = (cluster.client("c1", 11), cluster.client("c2", 12));
     // Registered at a client, it is in DNS everywhere.
@@ -97,7 +97,7 @@ async fn clients_answer_what_servers_have_and_go_on_without_them() {
 
 #[tokio::test]
 async fn with_allow_stale_off_a_follower_asks_the_leader() {
-    let mut cluster = TestCluster::empty(62);
+    let mut cluster = TestCluster::empty();
     for number in 1..=3 {
         let off = "-hcl=dns_config { allow_stale = false }";
         cluster.add(number, &["-bootstrap-expect=3", off]);
@@ -124,7 +124,17 @@ async fn with_allow_stale_off_a_follower_asks_the_leader() {
 
 #[tokio::test]
 async fn an_idle_client_makes_no_calls_and_learns_that_its_server_has_lost_the_leader() {
-    let mut cluster = TestCluster::start(172, 2).await;
+    an_idle_client_notices_a_death(false).await;
+}
+
+#[tokio::test]
+async fn an_idle_client_makes_no_calls_and_learns_that_its_server_has_died() {
+    an_idle_client_notices_a_death(true).await;
+}
+
+/// Kills one of two servers, and so their quorum, while a client agent is idle.
+async fn an_idle_client_notices_a_death(of_its_own_server: bool) {
+    let mut cluster = TestCluster::start(2).await;
     cluster.all_have_voters(&["s1", "s2"]).await;
     let client = cluster.client("c1", 11);
     within(async || {
@@ -134,27 +144,36 @@ async fn an_idle_client_makes_no_calls_and_learns_that_its_server_has_lost_the_l
             .is_some_and(|it| it.len() == 2)
     })
     .await;
-    // The first time moves the client to the server that stays, if it was not there.
-    for _ in 0..2 {
-        until_no_calls(&cluster, Duration::from_secs(6)).await;
-        assert_eq!(client.extended_errors("consul").await, [0_u16; 0]);
-        cluster.servers[0].kill();
-        within(async || client.extended_errors("consul").await == [3]).await;
-        cluster.servers[0].start();
-        cluster.elects().await;
-        within(async || client.extended_errors("consul").await.is_empty()).await;
+    // The client sends all its calls to one server.
+    let before = calls(&cluster.servers[0]).await;
+    for _ in 0..20 {
+        client.get("/v1/catalog/nodes?stale").await.unwrap();
     }
+    let uses_first = calls(&cluster.servers[0]).await >= before + 20;
+    let victim = usize::from(uses_first != of_its_own_server);
+
+    until_no_calls(&cluster, Duration::from_secs(6)).await;
+    assert_eq!(client.extended_errors("consul").await, [0_u16; 0]);
+    cluster.servers[victim].kill();
+    within(async || client.extended_errors("consul").await == [3]).await;
+    cluster.servers[victim].start();
+    cluster.elects().await;
+    within(async || client.extended_errors("consul").await.is_empty()).await;
+}
+
+async fn calls(server: &Server) -> u64 {
+    server.figure("herald_rpc_calls_total").await.unwrap()
 }
 
 /// Waits until no server has answered a call for `time`.
 async fn until_no_calls(cluster: &TestCluster, time: Duration) {
-    let (mut calls, mut since) = (0, clock::now());
+    let (mut total, mut since) = (0, clock::now());
     within(async || {
-        let before = std::mem::take(&mut calls);
+        let before = std::mem::take(&mut total);
         for server in cluster.running() {
-            calls += server.figure("herald_rpc_calls_total").await.unwrap();
+            total += calls(server).await;
         }
-        if calls != before {
+        if total != before {
             since = clock::now();
         }
         since.elapsed() > time
@@ -163,10 +182,9 @@ async fn until_no_calls(cluster: &TestCluster, time: Duration) {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip and nft"]
 async fn a_client_leaves_a_server_that_has_lost_the_others() {
-    let Some(network) = Network::new("leaderless", 4) else {
-        return;
-    };
+    let network = Network::new("leaderless", 4);
     let cluster = network.cluster_of(3).await;
     let client = network.client(4);
     let servers: Vec<_> = cluster.running().map(|server| server.ip).collect();

@@ -27,12 +27,10 @@ async fn hours_off(server: &Server) -> i64 {
 }
 
 #[tokio::test]
+#[ignore = "needs libfaketime"]
 async fn wall_clocks_that_jump_change_nothing() {
-    if !Path::new(LIBRARY).exists() {
-        eprintln!("SKIPPED: {LIBRARY} is missing; apt-get install faketime");
-        return;
-    }
-    let mut cluster = TestCluster::empty(63);
+    assert!(Path::new(LIBRARY).exists(), "apt-get install faketime");
+    let mut cluster = TestCluster::empty();
     for number in 1..=3 {
         let name = format!("s{number}");
         let mut server = cluster.prepare(&name, number, &["-bootstrap-expect=3"]);

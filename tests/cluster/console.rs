@@ -18,7 +18,7 @@ async fn status(agent: &Server) -> (i32, String) {
 
 #[tokio::test]
 async fn every_agent_tells_the_same_history_also_after_its_leader_has_died() {
-    let mut cluster = TestCluster::start(207, 3).await;
+    let mut cluster = TestCluster::start(3).await;
     let client = cluster.client("c", 9);
     let first = cluster.elects().await;
     let follower = &cluster.servers[(first + 1) % 3];
@@ -61,7 +61,7 @@ async fn every_agent_tells_the_same_history_also_after_its_leader_has_died() {
 
 #[tokio::test]
 async fn status_tells_the_quorum_and_needs_no_leader() {
-    let mut cluster = TestCluster::start(208, 3).await;
+    let mut cluster = TestCluster::start(3).await;
     let client = cluster.client("c", 9);
     within(async || {
         status(&client)

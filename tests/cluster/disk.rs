@@ -16,8 +16,8 @@ use super::load::newest_snapshot;
 struct Disk(PathBuf);
 
 impl Disk {
-    /// One for a server that has not started; `None`, said loudly, where the system has none.
-    fn under(server: &Server) -> Option<Self> {
+    /// Mounts one for a server that has not started.
+    fn under(server: &Server) -> Self {
         let path = server.directory.0.join("data");
         fs::create_dir(&path).unwrap();
         let mounted = run(&[
@@ -29,13 +29,8 @@ impl Disk {
             "herald",
             text(&path),
         ]);
-        match mounted {
-            Ok(()) => Some(Self(path)),
-            Err(reason) => {
-                eprintln!("SKIPPED: no small disk can be made here: {reason}");
-                None
-            }
-        }
+        mounted.expect("a tmpfs can be mounted");
+        Self(path)
     }
 
     fn ballast(&self) -> PathBuf {
@@ -93,16 +88,13 @@ enum Full {
 }
 
 /// Three servers with a small disk each, of which one runs out of it.
-async fn a_disk_fills_up(group: u8, who: Full) {
-    let mut cluster = TestCluster::empty(group);
+async fn a_disk_fills_up(who: Full) {
+    let mut cluster = TestCluster::empty();
     let mut disks = Vec::new();
     for number in 1..=3 {
         let name = format!("s{number}");
         let mut server = cluster.prepare(&name, number, &["-bootstrap-expect=3"]);
-        let Some(disk) = Disk::under(&server) else {
-            return;
-        };
-        disks.push(disk);
+        disks.push(Disk::under(&server));
         server.start();
         cluster.servers.push(server);
     }
@@ -157,31 +149,34 @@ async fn a_disk_fills_up(group: u8, who: Full) {
 }
 
 #[tokio::test]
+#[ignore = "needs root, to mount a small disk"]
 async fn a_follower_with_a_full_disk_answers_from_memory_and_comes_back() {
-    a_disk_fills_up(51, Full::Follower).await;
+    a_disk_fills_up(Full::Follower).await;
 }
 
 #[tokio::test]
+#[ignore = "needs root, to mount a small disk"]
 async fn a_follower_that_is_killed_while_its_disk_is_full_comes_back() {
-    a_disk_fills_up(55, Full::Killed).await;
+    a_disk_fills_up(Full::Killed).await;
 }
 
 #[tokio::test]
+#[ignore = "needs root, to mount a small disk"]
 async fn a_leader_with_a_full_disk_leaves_the_lead_to_others_and_comes_back() {
-    a_disk_fills_up(52, Full::Leader).await;
+    a_disk_fills_up(Full::Leader).await;
 }
 
-/// What starts a program none of whose files can become longer than 8 MiB. No room helps against
+/// What starts a program none of whose files can become longer than 4 MiB. No room helps against
 /// that, as against a disk that breaks.
 const WITH_SHORT_FILES: [&str; 3] = [
     "sh",
     "-c",
-    r#"trap "" XFSZ; ulimit -f 16384; exec "$0" "$@""#,
+    r#"trap "" XFSZ; ulimit -f 8192; exec "$0" "$@""#,
 ];
 
 #[tokio::test]
 async fn a_server_whose_disk_fails_says_so_and_answers_from_memory() {
-    let mut cluster = TestCluster::empty(57);
+    let mut cluster = TestCluster::empty();
     for number in 1..=3 {
         let name = format!("s{number}");
         let mut server = cluster.prepare(&name, number, &["-bootstrap-expect=3"]);
@@ -219,12 +214,11 @@ async fn a_server_whose_disk_fails_says_so_and_answers_from_memory() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, to mount a small disk"]
 async fn a_server_on_its_own_refuses_writes_while_its_disk_is_full() {
-    let mut cluster = TestCluster::empty(56);
+    let mut cluster = TestCluster::empty();
     let mut server = cluster.prepare("s1", 1, &["-bootstrap"]);
-    let Some(disk) = Disk::under(&server) else {
-        return;
-    };
+    let disk = Disk::under(&server);
     server.start();
     cluster.servers.push(server);
     cluster.elects().await;
@@ -308,8 +302,8 @@ fn cut(path: &Path, octets: u64) {
     file.set_len(length - octets).unwrap();
 }
 
-async fn three_that_make_snapshots(group: u8, threshold: u32) -> TestCluster {
-    let mut cluster = TestCluster::empty(group);
+async fn three_that_make_snapshots(threshold: u32) -> TestCluster {
+    let mut cluster = TestCluster::empty();
     for number in 1..=3 {
         let threshold = format!("-hcl=raft_snapshot_threshold = {threshold}");
         let flags = [
@@ -325,7 +319,7 @@ async fn three_that_make_snapshots(group: u8, threshold: u32) -> TestCluster {
 
 #[tokio::test]
 async fn a_log_with_a_flipped_bit_or_without_its_end_is_refused_or_recovered() {
-    let mut cluster = TestCluster::start(53, 3).await;
+    let mut cluster = TestCluster::start(3).await;
     let load = Load::begin(&cluster).await;
     for damage in ["flipped", "cut"] {
         load.goes_on_at(&[0, 1, 2]).await;
@@ -350,7 +344,7 @@ async fn a_log_with_a_flipped_bit_or_without_its_end_is_refused_or_recovered() {
 
 #[tokio::test]
 async fn a_half_written_snapshot_is_passed_over_or_refused() {
-    let mut cluster = three_that_make_snapshots(54, 50).await;
+    let mut cluster = three_that_make_snapshots(50).await;
     let load = Load::begin(&cluster).await;
     let leader = cluster.elects().await;
     let place = (leader + 1) % 3;

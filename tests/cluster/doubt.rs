@@ -28,7 +28,7 @@ async fn nodes(agent: &Server, path: &str) -> Vec<String> {
 
 #[tokio::test]
 async fn who_dies_is_out_of_the_answers_before_gossip_knows_and_back_at_once() {
-    let cluster = TestCluster::patient(63).await;
+    let cluster = TestCluster::patient().await;
     let mut one = cluster.client_with("c1", 11, &[PATIENT]);
     let two = cluster.client_with("c2", 12, &[PATIENT]);
     register(&one, "web").await;
@@ -64,7 +64,7 @@ async fn who_dies_is_out_of_the_answers_before_gossip_knows_and_back_at_once() {
 
 #[tokio::test]
 async fn the_only_instance_of_a_service_is_answered_while_its_agent_is_started_again() {
-    let cluster = TestCluster::patient(64).await;
+    let cluster = TestCluster::patient().await;
     let mut one = cluster.client_with("c1", 11, &[PATIENT]);
     register(&one, "web").await;
     cluster.all_answer("web", &[one.ip]).await;
@@ -87,7 +87,7 @@ async fn the_only_instance_of_a_service_is_answered_while_its_agent_is_started_a
 
 #[tokio::test]
 async fn who_says_nothing_any_more_is_out_of_the_answers_once_most_servers_miss_it() {
-    let cluster = TestCluster::patient(65).await;
+    let cluster = TestCluster::patient().await;
     let one = cluster.client_with("c1", 11, &[PATIENT]);
     let two = cluster.client_with("c2", 12, &[PATIENT]);
     register(&one, "web").await;
@@ -127,10 +127,9 @@ async fn sees_all_alive(agent: &Server) -> bool {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip and nft"]
 async fn a_machine_whose_packets_are_dropped_leaves_the_answers_and_returns() {
-    let Some(network) = Network::new("vanished", 5) else {
-        return;
-    };
+    let network = Network::new("vanished", 5);
     let (cluster, clients) = site(&network, 5).await;
     within(async || clients[1].addresses("web").await.len() == 2).await;
     network.cut(3, Cut::Off);
@@ -142,10 +141,9 @@ async fn a_machine_whose_packets_are_dropped_leaves_the_answers_and_returns() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip and nft"]
 async fn a_rack_with_the_leader_leaves_the_answers_but_for_services_that_only_it_has() {
-    let Some(network) = Network::new("rack", 9) else {
-        return;
-    };
+    let network = Network::new("rack", 9);
     let (cluster, clients) = site(&network, 9).await;
     let (rack, others) = clients.split_at(4);
     for client in rack {
@@ -175,12 +173,11 @@ async fn a_rack_with_the_leader_leaves_the_answers_but_for_services_that_only_it
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip and nft"]
 async fn a_server_that_is_cut_off_doubts_nobody_and_keeps_its_answers() {
     // Cut off from gossip alone, the leader could still write doubts.
     for cut in [Cut::Off, Cut::Gossip] {
-        let Some(network) = Network::new("lonely", 5) else {
-            return;
-        };
+        let network = Network::new("lonely", 5);
         let cluster = network.cluster_of(3).await;
         let clients = [4, 5].map(|number| network.client(number));
         let leader = cluster.elects().await;

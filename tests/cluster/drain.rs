@@ -18,7 +18,7 @@ async fn drain(agent: &Server, flags: &[&str]) -> Finished {
 
 #[tokio::test]
 async fn no_server_answers_an_instance_once_its_drain_has_returned() {
-    let cluster = TestCluster::patient(201).await;
+    let cluster = TestCluster::patient().await;
     let client = cluster.client_with("c1", 11, &[PATIENT]);
     for agent in [&client, &cluster.servers[1]] {
         register(agent).await;
@@ -35,7 +35,7 @@ async fn no_server_answers_an_instance_once_its_drain_has_returned() {
 
 #[tokio::test]
 async fn a_server_that_lags_is_named_and_catches_up() {
-    let cluster = TestCluster::patient(202).await;
+    let cluster = TestCluster::patient().await;
     let leader = cluster.elects().await;
     let (agent, lagging) = (&cluster.servers[leader], &cluster.servers[(leader + 1) % 3]);
     register(agent).await;
@@ -56,7 +56,7 @@ async fn a_server_that_lags_is_named_and_catches_up() {
 
 #[tokio::test]
 async fn a_drain_and_its_end_by_a_registration_survive_a_crash_of_the_agent() {
-    let cluster = TestCluster::patient(203).await;
+    let cluster = TestCluster::patient().await;
     let mut client = cluster.client_with("c1", 11, &[PATIENT]);
     register(&client).await;
     cluster.all_answer("web", &[client.ip]).await;
@@ -75,7 +75,7 @@ async fn a_drain_and_its_end_by_a_registration_survive_a_crash_of_the_agent() {
 
 #[tokio::test]
 async fn servers_confirm_whatever_an_id_holds_and_however_it_is_spelled() {
-    let cluster = TestCluster::patient(204).await;
+    let cluster = TestCluster::patient().await;
     let agent = &cluster.servers[0];
     let address = format!("-http-addr={}:8500", agent.ip);
     for id in ["Web", "a`b", "a\"b\\n", "a/b", "é b"] {

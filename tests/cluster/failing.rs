@@ -44,7 +44,7 @@ async fn first_index(server: &Server, query: &str) -> u64 {
 
 #[tokio::test]
 async fn when_the_leader_is_killed_another_leads_and_dns_never_fails() {
-    let mut cluster = TestCluster::start(11, 3).await;
+    let mut cluster = TestCluster::start(3).await;
     let load = Load::begin(&cluster).await;
     let leader = cluster.elects().await;
     register(&cluster.servers[leader], "web").await;
@@ -86,7 +86,7 @@ async fn when_the_leader_is_killed_another_leads_and_dns_never_fails() {
 
 #[tokio::test]
 async fn servers_that_are_all_killed_at_once_come_back_with_everything() {
-    let mut cluster = TestCluster::start(12, 3).await;
+    let mut cluster = TestCluster::start(3).await;
     let load = Load::begin(&cluster).await;
     for number in 0..20 {
         register(&cluster.servers[number % 3], &format!("web{number}")).await;
@@ -119,7 +119,7 @@ async fn servers_that_are_all_killed_at_once_come_back_with_everything() {
 
 #[tokio::test]
 async fn a_server_without_a_majority_answers_from_what_it_has_saved() {
-    let mut cluster = TestCluster::start(13, 3).await;
+    let mut cluster = TestCluster::start(3).await;
     let load = Load::begin(&cluster).await;
     load.goes_on_at(&[0, 1, 2]).await;
     // What it has acknowledged itself it knows, if only just.
@@ -155,7 +155,7 @@ async fn a_server_without_a_majority_answers_from_what_it_has_saved() {
 
 #[tokio::test]
 async fn restarting_one_after_the_other_loses_nothing() {
-    let mut cluster = TestCluster::start(14, 3).await;
+    let mut cluster = TestCluster::start(3).await;
     let load = Load::begin(&cluster).await;
     for place in 0..3 {
         register(&cluster.servers[place], &format!("before{place}")).await;
@@ -175,7 +175,7 @@ async fn restarting_one_after_the_other_loses_nothing() {
 
 #[tokio::test]
 async fn a_leader_that_sleeps_for_long_follows_when_it_wakes_up() {
-    let cluster = TestCluster::start(15, 3).await;
+    let cluster = TestCluster::start(3).await;
     let load = Load::begin(&cluster).await;
     let leader = cluster.elects().await;
     load.goes_on_at(&[0, 1, 2]).await;

@@ -217,13 +217,22 @@ async fn read_all(cluster: &TestCluster, keys: &[Keys]) {
 }
 
 #[tokio::test]
+async fn reads_and_changes_have_an_order_while_servers_are_killed_and_stopped() {
+    check_history(None).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root, ip and nft"]
 async fn reads_and_changes_have_an_order_whatever_happens_to_servers() {
+    check_history(Some(Network::new("history", 3))).await;
+}
+
+/// Records a history under faults and checks it. With a `network`, the faults include partitions.
+async fn check_history(network: Option<Network>) {
     let seed = setting("HERALD_HISTORY_SEED").unwrap_or_else(|| rand::random::<u32>().into());
     let seconds = setting("HERALD_HISTORY_SECONDS").unwrap_or(12);
     eprintln!("HERALD_HISTORY_SEED={seed} HERALD_HISTORY_SECONDS={seconds}");
-    // Without namespaces the run goes on, but cuts nobody off.
-    let network = Network::new("history", 3);
-    let mut cluster = TestCluster::empty(71);
+    let mut cluster = TestCluster::empty();
     match &network {
         Some(network) => cluster = network.cluster_with(3, &[locks::FLAG]).await,
         None => (1..=3)
@@ -264,7 +273,7 @@ async fn reads_and_changes_have_an_order_whatever_happens_to_servers() {
 
 #[tokio::test]
 async fn a_read_that_may_be_stale_is_found_to_be() {
-    let mut cluster = TestCluster::start(72, 3).await;
+    let mut cluster = TestCluster::start(3).await;
     let leader = cluster.elects().await;
     let alone = (leader + 1) % 3;
     let (key, consistent, stale) = ("key", History::default(), History::default());

@@ -15,7 +15,7 @@ fn at(server: &Server) -> SocketAddr {
 
 #[tokio::test]
 async fn followers_and_client_agents_serve_what_only_the_leader_knows() {
-    let cluster = TestCluster::start(205, 3).await;
+    let cluster = TestCluster::start(3).await;
     let mut client = cluster.client("c", 9);
     let follower = &cluster.servers[(cluster.elects().await + 1) % 3];
     for agent in [follower, &client] {
@@ -82,7 +82,7 @@ async fn followers_and_client_agents_serve_what_only_the_leader_knows() {
 
 #[tokio::test]
 async fn a_new_leader_counts_sessions_and_lock_delays_from_their_whole_length() {
-    let mut cluster = TestCluster::empty(206);
+    let mut cluster = TestCluster::empty();
     for number in 1..=3 {
         cluster.add(
             number,

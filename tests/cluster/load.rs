@@ -3,6 +3,7 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use herald::clock;
 use serde_json::json;
 
@@ -10,7 +11,7 @@ use crate::support::cluster::{Server, TestCluster, within};
 use crate::support::load::Load;
 
 const WEB: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
-/// How often the leader is killed where the environment asks for no other number.
+/// How often the leader is killed by default. `HERALD_LEADER_KILLS` sets another number.
 const KILLS: usize = 5;
 
 /// The places of those that run.
@@ -35,7 +36,7 @@ async fn until_writable(cluster: &TestCluster, service: &str) -> Duration {
 async fn the_leader_is_killed_again_and_again() {
     let kills = std::env::var("HERALD_LEADER_KILLS").ok();
     let kills = kills.map_or(KILLS, |kills| kills.parse().unwrap());
-    let mut cluster = TestCluster::start(41, 3).await;
+    let mut cluster = TestCluster::start(3).await;
     let load = Load::begin(&cluster).await;
     let mut spans = Vec::new();
     for number in 0..kills {
@@ -60,7 +61,7 @@ async fn the_leader_is_killed_again_and_again() {
 
 #[tokio::test]
 async fn five_servers_go_on_without_two_and_come_back_from_none() {
-    let mut cluster = TestCluster::start(42, 5).await;
+    let mut cluster = TestCluster::start(5).await;
     let load = Load::begin(&cluster).await;
     let leader = cluster.elects().await;
     cluster.servers[leader].kill();
@@ -89,11 +90,12 @@ async fn five_servers_go_on_without_two_and_come_back_from_none() {
     .await;
     let acknowledged = async || left.iter().map(|it| load.acknowledged_by(*it)).sum::<u64>();
     let before = acknowledged().await;
-    for place in &left {
-        let server = &cluster.servers[*place];
+    // Both at once, since each holds a write for `rpc_hold_timeout`.
+    join_all(cluster.running().map(async |server| {
         within(async || server.extended_errors("steady").await == [3]).await;
         server.register("refused", WEB).await.unwrap_err();
-    }
+    }))
+    .await;
     assert_eq!(acknowledged().await, before);
     for server in cluster.servers.iter_mut().filter(|it| !it.runs()) {
         server.start();
@@ -117,11 +119,11 @@ pub(super) fn newest_snapshot(server: &Server) -> Option<u64> {
 
 #[tokio::test]
 async fn who_was_away_for_longer_than_the_log_is_kept_gets_a_snapshot() {
-    let mut cluster = TestCluster::empty(43);
+    let mut cluster = TestCluster::empty();
     for number in 1..=3 {
         let flags = [
             "-bootstrap-expect=3",
-            "-hcl=raft_snapshot_threshold = 100",
+            "-hcl=raft_snapshot_threshold = 30",
             "-hcl=raft_trailing_logs = 10",
         ];
         cluster.add(number, &flags);
@@ -139,7 +141,7 @@ async fn who_was_away_for_longer_than_the_log_is_kept_gets_a_snapshot() {
     // The second one after that: the log begins behind where it was.
     within(async || {
         let mut running = cluster.running();
-        running.all(|server| newest_snapshot(server).is_some_and(|at| at > last + 200))
+        running.all(|server| newest_snapshot(server).is_some_and(|at| at > last + 60))
     })
     .await;
     cluster.servers[away].start();

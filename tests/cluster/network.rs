@@ -50,10 +50,9 @@ async fn only_the_others_go_on(cluster: &TestCluster, load: &Load, cut: usize) {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip and nft"]
 async fn a_leader_without_a_majority_takes_no_writes_and_its_dns_says_that_it_is_old() {
-    let Some(network) = Network::new("minority", 3) else {
-        return;
-    };
+    let network = Network::new("minority", 3);
     let cluster = network.cluster().await;
     let load = Load::begin(&cluster).await;
     let old = cluster.elects().await;
@@ -76,10 +75,9 @@ async fn a_leader_without_a_majority_takes_no_writes_and_its_dns_says_that_it_is
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip and nft"]
 async fn a_leader_that_is_heard_but_hears_nobody_is_replaced() {
-    let Some(network) = Network::new("deaf-leader", 3) else {
-        return;
-    };
+    let network = Network::new("deaf-leader", 3);
     let cluster = network.cluster().await;
     let load = Load::begin(&cluster).await;
     let old = cluster.elects().await;
@@ -101,10 +99,9 @@ async fn a_leader_that_is_heard_but_hears_nobody_is_replaced() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip and nft"]
 async fn a_leader_that_is_cut_off_from_gossip_alone_takes_nobody_for_dead() {
-    let Some(network) = Network::new("gossip", 3) else {
-        return;
-    };
+    let network = Network::new("gossip", 3);
     // Nobody is a suspect for so short that the cut alone decides what becomes of it.
     let patient = "-hcl=gossip_lan { suspicion_mult = 15 }";
     let cluster = network.cluster_with(3, &[patient]).await;
@@ -139,10 +136,9 @@ async fn a_leader_that_is_cut_off_from_gossip_alone_takes_nobody_for_dead() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip and nft"]
 async fn a_follower_that_hears_nobody_does_not_disturb_the_others() {
-    let Some(network) = Network::new("deaf-follower", 3) else {
-        return;
-    };
+    let network = Network::new("deaf-follower", 3);
     let cluster = network.cluster().await;
     let load = Load::begin(&cluster).await;
     let leader = cluster.elects().await;
@@ -168,10 +164,9 @@ async fn a_follower_that_hears_nobody_does_not_disturb_the_others() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip and nft"]
 async fn a_client_does_not_believe_that_something_is_missing_where_nobody_leads() {
-    let Some(network) = Network::new("client", 4) else {
-        return;
-    };
+    let network = Network::new("client", 4);
     let mut cluster = network.cluster_of(3).await;
     let client = network.client(4);
     let is_web = async |service| client.try_addresses(service).await == Some(vec![WEB.to_string()]);

@@ -7,7 +7,7 @@ use super::*;
 
 #[tokio::test]
 async fn names_reads_and_writes_go_to_the_datacenter_that_is_named() {
-    let (dc1, dc2) = tokio::join!(datacenter(210, 1, 1, &[]), datacenter(210, 2, 1, &[]));
+    let (dc1, dc2) = tokio::join!(datacenter(1, 1, &[]), datacenter(2, 1, &[]));
     join(&[&dc1, &dc2]).await;
     let (client, there) = (client(&dc1, &[]).await, &dc2.servers[0]);
     put_web(&dc1.servers[0], 1, "passing", Value::Null).await;
@@ -130,10 +130,7 @@ async fn reads_and_writes(agent: &Server, there: &Server) {
 #[tokio::test]
 async fn the_agent_that_is_asked_translates_address_and_port_of_one_tag() {
     let translates = ["-hcl=translate_wan_addrs = true"];
-    let (dc1, dc2) = tokio::join!(
-        datacenter(211, 1, 1, &translates),
-        datacenter(211, 2, 1, &translates)
-    );
+    let (dc1, dc2) = tokio::join!(datacenter(1, 1, &translates), datacenter(2, 1, &translates));
     join(&[&dc1, &dc2]).await;
     let (here, there, plain) = (&dc1.servers[0], &dc2.servers[0], client(&dc1, &[]).await);
     let service = json!({"Name": "web", "Address": "10.0.0.2", "Port": 81,

@@ -4,8 +4,8 @@ use hyper::Method;
 
 use super::*;
 
-async fn three(group: u8) -> [TestCluster; 3] {
-    let start = |number| datacenter(group, number, 1, &[]);
+async fn three() -> [TestCluster; 3] {
+    let start = |number| datacenter(number, 1, &[]);
     let all: [_; 3] = tokio::join!(start(1), start(2), start(3)).into();
     join(&all.each_ref()).await;
     all
@@ -29,7 +29,7 @@ async fn moves_to(agents: [&Server; 2], number: u8) {
 
 #[tokio::test]
 async fn a_name_fails_over_and_back_without_a_failed_lookup() {
-    let [dc1, mut dc2, dc3] = three(212).await;
+    let [dc1, mut dc2, dc3] = three().await;
     let (server, client) = (&dc1.servers[0], client(&dc1, &[]).await);
     let (agents, meta) = (
         [server, &client],
@@ -92,7 +92,7 @@ async fn a_name_fails_over_and_back_without_a_failed_lookup() {
 
 #[tokio::test]
 async fn a_malformed_failover_is_refused() {
-    let dc1 = datacenter(209, 1, 1, &[]).await;
+    let dc1 = datacenter(1, 1, &[]).await;
     let server = &dc1.servers[0];
     let meta = json!({"dns-failover": "dc2 dc3"});
     for (path, body) in [
@@ -115,7 +115,7 @@ async fn a_malformed_failover_is_refused() {
 
 #[tokio::test]
 async fn a_prepared_query_asks_one_datacenter_after_the_other() {
-    let [dc1, mut dc2, mut dc3] = three(213).await;
+    let [dc1, mut dc2, mut dc3] = three().await;
     let client = client(&dc1, &[]).await;
     let failover = json!({"Datacenters": ["dc9", "dc1", "dc2", "dc2", "dc3"]});
     let query = json!({"Name": "q", "Service": {"Service": "web", "Failover": failover}});

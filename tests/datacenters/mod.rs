@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 use crate::support::cluster::{Server, TestCluster, within};
 
 /// Starts a datacenter of `count` servers. Each datacenter of a test has its own ten addresses.
-async fn datacenter(group: u8, number: u8, count: u8, flags: &[&str]) -> TestCluster {
-    let mut cluster = TestCluster::empty(group);
+async fn datacenter(number: u8, count: u8, flags: &[&str]) -> TestCluster {
+    let mut cluster = TestCluster::empty();
     let own = [
         format!("-datacenter=dc{number}"),
         format!("-bootstrap-expect={count}"),

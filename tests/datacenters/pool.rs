@@ -11,9 +11,9 @@ const KEYRING: &str = "/v1/operator/keyring";
 #[tokio::test]
 async fn a_namesake_is_refused_and_a_dead_datacenter_can_be_dismissed() {
     let (dc1, mut dc2, twin) = tokio::join!(
-        datacenter(216, 1, 1, &[]),
-        datacenter(216, 2, 1, &[]),
-        datacenter(216, 3, 1, &["-datacenter=dc1"])
+        datacenter(1, 1, &[]),
+        datacenter(2, 1, &[]),
+        datacenter(3, 1, &["-datacenter=dc1"])
     );
     let server = &dc1.servers[0];
     let path = format!("/v1/agent/join/{}?wan=1", twin.servers[0].ip);
@@ -44,7 +44,7 @@ async fn a_namesake_is_refused_and_a_dead_datacenter_can_be_dismissed() {
 }
 
 /// Starts two datacenters with encrypted gossip, and with certificates if there is an `authority`.
-async fn encrypted(group: u8, authority: Option<&Authority>) -> [TestCluster; 2] {
+async fn encrypted(authority: Option<&Authority>) -> [TestCluster; 2] {
     let start = async |number: u8| {
         let name = format!("server.dc{number}.consul");
         let tls = authority.map(|authority| {
@@ -54,7 +54,7 @@ async fn encrypted(group: u8, authority: Option<&Authority>) -> [TestCluster; 2]
             format!("cert_file = {certificate} key_file = {key} ca_file = {ca} verify_incoming = true verify_server_hostname = true")
         });
         let flags = format!("-hcl=encrypt = {:?} {}", KEYS[0], tls.unwrap_or_default());
-        datacenter(group, number, 1, &[&flags]).await
+        datacenter(number, 1, &[&flags]).await
     };
     let both: [_; 2] = tokio::join!(start(1), start(2)).into();
     join(&both.each_ref()).await;
@@ -79,7 +79,7 @@ async fn pools(server: &Server) -> Vec<String> {
 #[tokio::test]
 async fn keys_reach_another_datacenter_over_verified_certificates() {
     let authority = Authority::new();
-    let [dc1, dc2] = encrypted(217, Some(&authority)).await;
+    let [dc1, dc2] = encrypted(Some(&authority)).await;
     let server = &dc1.servers[0];
     server
         .http()
@@ -92,7 +92,7 @@ async fn keys_reach_another_datacenter_over_verified_certificates() {
 
 #[tokio::test]
 async fn without_certificates_the_other_datacenter_is_one_line() {
-    let [dc1, dc2] = encrypted(218, None).await;
+    let [dc1, dc2] = encrypted(None).await;
     let installed = dc1.servers[0]
         .http()
         .write(Method::POST, KEYRING, &json!({"Key": KEYS[1]}))

@@ -8,7 +8,7 @@ const NAMES: [&str; 2] = ["web.service.dc2.consul A", "new.service.dc2.consul A"
 
 #[tokio::test]
 async fn a_read_goes_on_at_the_next_server_whichever_one_fails() {
-    let (dc1, mut dc2) = tokio::join!(datacenter(214, 1, 1, &[]), datacenter(214, 2, 3, &[]));
+    let (dc1, mut dc2) = tokio::join!(datacenter(1, 1, &[]), datacenter(2, 3, &[]));
     join(&[&dc1, &dc2]).await;
     let (server, client) = (&dc1.servers[0], client(&dc1, &[]).await);
     // Each server fails once, so the one that is being asked does too.
@@ -48,10 +48,10 @@ async fn a_read_goes_on_at_the_next_server_whichever_one_fails() {
 
 #[tokio::test]
 async fn a_call_does_not_go_round_when_another_datacenter_has_taken_an_address_over() {
-    let (dc1, mut dc2) = tokio::join!(datacenter(219, 1, 1, &[]), datacenter(219, 2, 1, &[]));
+    let (dc1, mut dc2) = tokio::join!(datacenter(1, 1, &[]), datacenter(2, 1, &[]));
     join(&[&dc1, &dc2]).await;
     dc2.servers[0].kill();
-    let heir = datacenter(219, 2, 1, &["-datacenter=dc4", "-serf-wan-port=8304"]).await;
+    let heir = datacenter(2, 1, &["-datacenter=dc4", "-serf-wan-port=8304"]).await;
     let heir = &heir.servers[0];
     heir.put(
         &format!("/v1/agent/join/{}:8302?wan=1", dc1.servers[0].ip),
@@ -82,7 +82,7 @@ async fn a_call_does_not_go_round_when_another_datacenter_has_taken_an_address_o
 
 #[tokio::test]
 async fn followed_names_outlive_their_datacenter_and_others_fail_without_nxdomain() {
-    let (mut dc1, mut dc2) = tokio::join!(datacenter(215, 1, 1, &[]), datacenter(215, 2, 1, &[]));
+    let (mut dc1, mut dc2) = tokio::join!(datacenter(1, 1, &[]), datacenter(2, 1, &[]));
     join(&[&dc1, &dc2]).await;
     let client = client(&dc1, &[]).await;
     put_web(&dc2.servers[0], 2, "passing", Value::Null).await;

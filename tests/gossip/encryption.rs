@@ -3,9 +3,9 @@
 use herald::gossip::keyring::{Key, Keyring};
 use herald::gossip::pool::KeyReport;
 use herald::gossip::serf::KeyOperation;
+use herald_testkit::Directory;
 
 use super::{Node, connect, setup};
-use crate::support::directory::Directory;
 
 fn key(octet: u8) -> Vec<u8> {
     vec![octet; 32]

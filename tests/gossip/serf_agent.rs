@@ -1,41 +1,29 @@
-//! One pool of this program and real serf agents. They are skipped, and say so, where serf is not
-//! installed.
+//! One pool of this program and real serf agents.
 
 use std::net::{IpAddr, SocketAddr, TcpListener};
-use std::path::Path;
-use std::process::{Output, Stdio};
+use std::process::Output;
 use std::time::Duration;
 
 use herald::gossip::keyring::{Key, Keyring};
 use herald::gossip::serf::KeyOperation;
 use herald::types::MemberStatus::{Alive, Failed, Left};
+use herald_testkit::{Directory, Process};
 use serde_json::Value;
-use tokio::process::{Child, Command};
 
 use super::{Node, setup};
-use crate::support::directory::Directory;
 
-const PROGRAM: &str = "/usr/bin/serf";
+const PROGRAM: &str = "serf";
 
 /// What a real agent may take: it probes once a second, and a suspect has three.
 const PATIENCE: Duration = Duration::from_secs(40);
 
 /// A running serf agent; ended with this value.
 struct SerfAgent {
-    process: Child,
+    process: Process,
     /// Where it gossips, and where it takes commands.
     gossip: SocketAddr,
     commands: SocketAddr,
     directory: Directory,
-}
-
-/// Whether there is a serf to run.
-fn installed() -> bool {
-    let installed = Path::new(PROGRAM).exists();
-    if !installed {
-        eprintln!("SKIPPED: {PROGRAM} is not installed; apt-get install serf");
-    }
-    installed
 }
 
 /// Waits until `holds`, as long as a real agent may take.
@@ -70,20 +58,16 @@ impl SerfAgent {
             "user=echo \"$SERF_USER_EVENT $(cat)\" >> {}",
             events.display()
         );
-        let process = Command::new(PROGRAM)
+        let mut command = herald_testkit::command(PROGRAM);
+        command
             .arg("agent")
             .arg(format!("-bind={gossip}"))
             .arg(format!("-rpc-addr={commands}"))
             .arg(format!("-node={name}"))
             .args(["-profile=local", "-tag", "kind=serf"])
             .arg(format!("-event-handler={handler}"))
-            .args(more)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .kill_on_drop(true)
-            .spawn()
-            .unwrap();
+            .args(more);
+        let process = Process::start(command, &directory.0.join("log")).unwrap();
         let agent = Self {
             process,
             gossip,
@@ -103,12 +87,9 @@ impl SerfAgent {
 
     /// Runs `serf COMMAND`.
     async fn run(&self, command: &str, arguments: &[&str]) -> Output {
-        let output = Command::new(PROGRAM)
-            .arg(command)
+        let output = crate::cli::command(PROGRAM.as_ref(), &[command])
             .arg(format!("-rpc-addr={}", self.commands))
             .args(arguments)
-            .stdin(Stdio::null())
-            .kill_on_drop(true)
             .output();
         let output = tokio::time::timeout(PATIENCE, output).await;
         output.expect("the command ends in time").unwrap()
@@ -144,8 +125,8 @@ impl SerfAgent {
     }
 
     /// Ends it without a word to the others.
-    async fn kill(mut self) {
-        self.process.kill().await.unwrap();
+    fn kill(mut self) {
+        self.process.kill().unwrap();
     }
 }
 
@@ -161,10 +142,8 @@ async fn pair(last: u8) -> (Node, SerfAgent) {
 }
 
 #[tokio::test]
+#[ignore = "needs serf"]
 async fn both_see_each_other_with_tags_events_and_distances() {
-    if !installed() {
-        return;
-    }
     let (node, serf) = pair(150).await;
     let member = serf.member("h").await;
     assert_eq!(member["addr"], node.address().to_string());
@@ -211,18 +190,16 @@ async fn both_see_each_other_with_tags_events_and_distances() {
         node.pool.coordinate_of("s").is_some()
     })
     .await;
-    serf.kill().await;
+    serf.kill();
     node.kill().await;
 }
 
 #[tokio::test]
+#[ignore = "needs serf"]
 async fn each_sees_that_the_other_was_killed_and_came_back() {
-    if !installed() {
-        return;
-    }
     let (node, serf) = pair(155).await;
     let place = serf.gossip;
-    serf.kill().await;
+    serf.kill();
     in_time("serf has failed", async || node.status_of("s") == Failed).await;
     // A failed name stays with its address.
     let join = format!("-join={}", node.address());
@@ -239,14 +216,12 @@ async fn each_sees_that_the_other_was_killed_and_came_back() {
     assert_eq!(joined.reached, 1, "{joined:?}");
     serf.sees("h", "alive").await;
     again.kill().await;
-    serf.kill().await;
+    serf.kill();
 }
 
 #[tokio::test]
+#[ignore = "needs serf"]
 async fn each_sees_that_the_other_has_left() {
-    if !installed() {
-        return;
-    }
     let (node, serf) = pair(160).await;
     serf.ask("leave", &[]).await;
     in_time("serf has left", async || node.status_of("s") == Left).await;
@@ -256,19 +231,17 @@ async fn each_sees_that_the_other_has_left() {
     serf.sees("h", "alive").await;
     node.pool.leave().await.unwrap();
     serf.sees("h", "left").await;
-    serf.kill().await;
+    serf.kill();
     node.kill().await;
 }
 
 #[tokio::test]
+#[ignore = "needs serf"]
 async fn a_failed_member_is_declared_gone_from_either_side() {
-    if !installed() {
-        return;
-    }
     let (node, serf) = pair(165).await;
     let second = SerfAgent::start("t", 167, &[&format!("-join={}", serf.address())]).await;
     node.sees("t", Alive).await;
-    second.kill().await;
+    second.kill();
     in_time("it has failed", async || node.status_of("t") == Failed).await;
     serf.sees("t", "failed").await;
     node.pool.force_leave("t", false).await.unwrap();
@@ -282,7 +255,7 @@ async fn a_failed_member_is_declared_gone_from_either_side() {
     serf.ask("force-leave", &["u"]).await;
     in_time("it has left", async || node.status_of("u") == Left).await;
     node.kill().await;
-    serf.kill().await;
+    serf.kill();
 }
 
 /// The keys that serf lists, and how many members have each.
@@ -297,10 +270,8 @@ async fn keys(serf: &SerfAgent) -> Vec<(String, String)> {
 }
 
 #[tokio::test]
+#[ignore = "needs serf"]
 async fn keys_are_rotated_from_either_side() {
-    if !installed() {
-        return;
-    }
     let key = |octet: u8| Key::new(&[octet; 32]).unwrap();
     let node = setup("h", 170).keyring(Keyring::new(key(1))).start();
     let encrypt = format!("-encrypt={}", key(1).to_base64());
@@ -337,5 +308,5 @@ async fn keys_are_rotated_from_either_side() {
     for node in [node, stranger] {
         node.kill().await;
     }
-    serf.kill().await;
+    serf.kill();
 }

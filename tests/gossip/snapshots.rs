@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 
 use herald::types::MemberStatus::{Alive, Failed, Left};
+use herald_testkit::Directory;
 
 use super::{Node, setup};
-use crate::support::directory::Directory;
 use crate::support::eventually;
 
 /// A node `a` that remembers in `directory`; on `address`, if it was there before.

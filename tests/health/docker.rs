@@ -1,5 +1,5 @@
 //! Programs in containers: through a server that answers as the engine does, and through the
-//! engine itself where there is one.
+//! engine itself.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -8,11 +8,11 @@ use std::time::Duration;
 use herald::health::{Report, RunnerConfig, Settings};
 use herald::task::Tasks;
 use herald::types::Status;
+use herald_testkit::Directory;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixListener;
 
 use super::{assert_critical, run_with, said, settings};
-use crate::support::directory::Directory;
 use crate::support::peers::{answer, read_request};
 
 fn in_container(container: &str, args: &[&str]) -> Settings {
@@ -180,15 +180,11 @@ fn docker(args: &[&str]) -> Result<(), String> {
 }
 
 #[tokio::test]
+#[ignore = "needs a Docker engine and a static busybox"]
 async fn the_real_engine_runs_programs_in_a_container() {
     let socket = Path::new("/var/run/docker.sock");
-    let container = match tokio::task::spawn_blocking(Container::start).await.unwrap() {
-        Ok(container) => container,
-        Err(reason) => {
-            eprintln!("SKIPPED: checks in containers of a real engine: {reason}");
-            return;
-        }
-    };
+    let started = tokio::task::spawn_blocking(Container::start).await;
+    let container = started.unwrap().expect("a container starts");
     let script = |script| in_container(&container.0, &["/bin/sh", "-c", script]);
     for (text, expected) in [
         ("echo fine", "passing fine\n"),

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use herald::health::Settings;
 use herald::types::Status;
+use herald_testkit::Directory;
 use serde_json::json;
 
 use super::{assert_critical, run, said, settings};
 use crate::cli::agent::Running;
-use crate::support::directory::Directory;
 use crate::support::eventually;
 use crate::support::http::{get, put};
 

@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use herald::client::Transport;
 use herald::client::dns::{Answer, Question, ask};
+use herald_testkit::{Directory, Process};
 use serde_json::{Value, json};
-use tokio::process::Command;
 
-use super::process::Process;
 use crate::cli::{Finished, command, finish, program};
-use crate::support::directory::Directory;
 use crate::support::http::{self, Reply};
+
+const SERF: &str = "serf";
 
 /// Port of the pool in all tests: every agent has its own address.
 pub(super) const PORT: u16 = 8301;
@@ -92,9 +92,9 @@ pub(super) async fn remembers(agent: &impl Agent, name: &str, herald: &HttpAgent
 /// An agent with the HTTP interface on port 8500: herald, or the reference.
 pub(super) struct HttpAgent {
     pub(super) process: Process,
+    pub(super) directory: Directory,
     pub(super) address: Ipv4Addr,
     program: PathBuf,
-    arguments: Vec<String>,
 }
 
 /// What an agent is to be.
@@ -110,15 +110,9 @@ impl HttpAgent {
         Self::start(program(), name, address, role, more).await
     }
 
-    /// The reference; `None` if it is not installed, which is said.
-    pub(super) async fn consul(
-        name: &str,
-        address: Ipv4Addr,
-        role: Role,
-        more: Value,
-    ) -> Option<Self> {
-        let program = consul()?;
-        Some(Self::start(&program, name, address, role, more).await)
+    /// Consul.
+    pub(super) async fn consul(name: &str, address: Ipv4Addr, role: Role, more: Value) -> Self {
+        Self::start(&consul(), name, address, role, more).await
     }
 
     async fn start(program: &Path, name: &str, address: Ipv4Addr, role: Role, more: Value) -> Self {
@@ -141,12 +135,11 @@ impl HttpAgent {
         }
         let file = directory.write("agent.json", &config.to_string());
         let arguments = ["agent", "-config-file", file.to_str().unwrap()];
-        let arguments = arguments.map(str::to_owned).to_vec();
-        let mut agent = Self {
-            process: Process::start(program, directory, &arguments),
+        let agent = Self {
+            process: start_in(&directory, program, &arguments),
+            directory,
             address,
             program: program.to_owned(),
-            arguments,
         };
         agent.answers().await;
         agent
@@ -154,14 +147,14 @@ impl HttpAgent {
 
     /// Starts it again after it has ended.
     pub(super) async fn restart(&mut self) {
-        self.process.restart(&self.program, &self.arguments);
+        self.process.restart().unwrap();
         self.answers().await;
     }
 
-    async fn answers(&mut self) {
+    async fn answers(&self) {
         let waited = tokio::time::timeout(Duration::from_secs(30), async {
             while tokio::net::TcpStream::connect(self.http()).await.is_err() {
-                assert_eq!(self.process.ended(), None, "the agent has ended");
+                assert!(self.process.is_running(), "the agent has ended");
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         });
@@ -249,22 +242,19 @@ impl Agent for HttpAgent {
     }
 
     fn snapshot(&self) -> PathBuf {
-        self.process.directory.0.join("data/serf/local.snapshot")
+        self.directory.0.join("data/serf/local.snapshot")
     }
 }
 
 /// The plain agent of the pool's protocol.
 pub(super) struct SerfAgent {
     pub(super) process: Process,
+    directory: Directory,
     pub(super) address: Ipv4Addr,
-    program: PathBuf,
-    arguments: Vec<String>,
 }
 
 impl SerfAgent {
-    /// `None` if it is not installed, which is said.
-    pub(super) async fn start(name: &str, address: Ipv4Addr, more: &[&str]) -> Option<Self> {
-        let program = serf()?;
+    pub(super) async fn start(name: &str, address: Ipv4Addr, more: &[&str]) -> Self {
         let directory = Directory::new();
         let mut arguments = vec![
             "agent".to_owned(),
@@ -275,26 +265,25 @@ impl SerfAgent {
             "-snapshot=snapshot".to_owned(),
         ];
         arguments.extend(more.iter().map(|argument| (*argument).to_owned()));
-        let mut agent = Self {
-            process: Process::start(&program, directory, &arguments),
+        let agent = Self {
+            process: start_in(&directory, SERF.as_ref(), &arguments),
+            directory,
             address,
-            program,
-            arguments,
         };
         agent.answers().await;
-        Some(agent)
+        agent
     }
 
     /// Starts it again after it has ended.
     pub(super) async fn restart(&mut self) {
-        self.process.restart(&self.program, &self.arguments);
+        self.process.restart().unwrap();
         self.answers().await;
     }
 
-    async fn answers(&mut self) {
+    async fn answers(&self) {
         let waited = tokio::time::timeout(Duration::from_secs(30), async {
             while self.run(&["members"], &[]).await.code != 0 {
-                assert_eq!(self.process.ended(), None, "the agent has ended");
+                assert!(self.process.is_running(), "the agent has ended");
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         });
@@ -304,13 +293,11 @@ impl SerfAgent {
     /// Runs a command against it; `more` are arguments that need not be text.
     pub(super) async fn run(&self, arguments: &[&str], more: &[&OsStr]) -> Finished {
         let (name, flags) = arguments.split_first().unwrap();
-        let mut command = Command::new(&self.program);
+        let mut command = command(SERF.as_ref(), &[name]);
         command
-            .arg(name)
             .arg(format!("-rpc-addr={}:7373", self.address))
             .args(flags)
-            .args(more)
-            .kill_on_drop(true);
+            .args(more);
         finish(command).await
     }
 
@@ -338,26 +325,20 @@ impl Agent for SerfAgent {
     }
 
     fn snapshot(&self) -> PathBuf {
-        self.process.directory.0.join("snapshot")
+        self.directory.0.join("snapshot")
     }
 }
 
-/// Debian's `serf`; says so if it is not there.
-fn serf() -> Option<PathBuf> {
-    let path = PathBuf::from("/usr/bin/serf");
-    if path.is_file() {
-        return Some(path);
-    }
-    eprintln!("SKIPPED: serf is not installed; apt-get install serf");
-    None
+/// Starts `program` in `directory`, with its log there.
+fn start_in(directory: &Directory, program: &Path, arguments: &[impl AsRef<OsStr>]) -> Process {
+    let mut command = herald_testkit::command(program);
+    command.args(arguments).current_dir(&directory.0);
+    Process::start(command, &directory.0.join("log")).unwrap()
 }
 
-/// The reference, where `.ci/run` puts it; says so if it is not there.
-pub(super) fn consul() -> Option<PathBuf> {
+/// Returns the path of Consul, where `.ci/run install` puts it.
+pub(super) fn consul() -> PathBuf {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/peers/usr/bin/consul");
-    if path.is_file() {
-        return Some(path);
-    }
-    eprintln!("SKIPPED: consul is not there; benches/peers/fetch-consul target/peers");
-    None
+    assert!(path.is_file(), "run .ci/fetch-consul target/peers");
+    path
 }

@@ -3,21 +3,21 @@
 use serde_json::{Value, json};
 
 use super::agents::{HttpAgent, Role, sees};
-use super::process::address;
 use crate::console::instance;
 use crate::support::eventually;
 use crate::support::http::Reply;
+use crate::support::loopback;
 
-/// A Consul server and a herald client agent that knows it; `None` without Consul.
-async fn pair(group: u8) -> Option<(HttpAgent, HttpAgent)> {
-    let server = HttpAgent::consul("s", address(group, 1), Role::Server, json!({})).await?;
+/// A Consul server and a herald client agent that knows it.
+async fn pair() -> (HttpAgent, HttpAgent) {
+    let server = HttpAgent::consul("s", loopback(1), Role::Server, json!({})).await;
     server.leads().await;
-    let client = HttpAgent::herald("h", address(group, 2), Role::Client, json!({"ui": true})).await;
+    let client = HttpAgent::herald("h", loopback(2), Role::Client, json!({"ui": true})).await;
     let joined = client.join(server.address).await;
     assert_eq!(joined.code, 0, "{}", joined.err);
     sees(&server, "h", "alive").await;
     eventually(async || client.get("/v1/catalog/node/h").await.status == 200).await;
-    Some((server, client))
+    (server, client)
 }
 
 /// The fields that herald shows of a row, without those that only meshes have.
@@ -51,10 +51,9 @@ async fn both(server: &HttpAgent, client: &HttpAgent, path: &str) -> (Reply, Rep
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn what_a_herald_client_registers_is_found_through_a_consul_server() {
-    let Some((server, client)) = pair(91).await else {
-        return;
-    };
+    let (server, client) = pair().await;
     let service = json!({
         "Name": "web", "Port": 80, "Tags": ["a"], "Meta": {"k": "v"}, "Check": {"TTL": "1h"}
     });
@@ -106,10 +105,9 @@ async fn what_a_herald_client_registers_is_found_through_a_consul_server() {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn a_herald_client_waits_at_a_consul_server_and_passes_its_refusals_on() {
-    let Some((server, client)) = pair(92).await else {
-        return;
-    };
+    let (server, client) = pair().await;
     let first = client.get("/v1/health/service/db").await;
     let path = format!("/v1/health/service/db?index={}&wait=60s", first.index());
     let mut waiting = std::pin::pin!(client.get(&path));
@@ -144,10 +142,9 @@ async fn a_herald_client_waits_at_a_consul_server_and_passes_its_refusals_on() {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn a_herald_client_selects_rows_also_where_a_consul_server_cannot() {
-    let Some((server, client)) = pair(182).await else {
-        return;
-    };
+    let (server, client) = pair().await;
     let register = async |node: &str, service: &str, status: &str| {
         let body = json!({
             "Node": node, "Address": "10.0.0.1", "NodeMeta": {"rack": node},
@@ -196,10 +193,9 @@ async fn a_herald_client_selects_rows_also_where_a_consul_server_cannot() {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn the_data_of_the_console_is_that_of_consul_and_the_overview_is_live() {
-    let Some((server, client)) = pair(146).await else {
-        return;
-    };
+    let (server, client) = pair().await;
     let register = async |body| {
         assert_eq!(server.put("/v1/catalog/register", &body).await.status, 200);
     };

@@ -3,22 +3,19 @@
 use serde_json::{Value, json};
 
 use super::agents::{HttpAgent, Role, sees};
-use super::process::address;
 use crate::support::cluster::within;
-
-/// Third octet of the addresses here.
-const GROUP: u8 = 113;
+use crate::support::loopback;
 
 /// Three servers that wait for each other, and have a leader.
 async fn servers() -> Vec<HttpAgent> {
-    let first = address(GROUP, 1).to_string();
+    let first = loopback(1).to_string();
     let start = async |number: u8| {
         let more = json!({
             "bootstrap_expect": 3, "retry_join": [first], "retry_interval": "1s",
             "performance": {"raft_multiplier": 1, "rpc_hold_timeout": "3s"}
         });
         let name = format!("s{number}");
-        HttpAgent::herald(&name, address(GROUP, number), Role::Server, more).await
+        HttpAgent::herald(&name, loopback(number), Role::Server, more).await
     };
     let servers = vec![start(1).await, start(2).await, start(3).await];
     leader(&servers.iter().collect::<Vec<_>>()).await;
@@ -61,20 +58,18 @@ async fn resolves(agent: &HttpAgent, service: &str) -> Vec<String> {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn a_consul_client_carries_on_when_the_leader_of_its_herald_servers_is_killed() {
-    let more = json!({"retry_join": [address(GROUP, 1).to_string()], "retry_interval": "1s"});
-    let client = HttpAgent::consul("c", address(GROUP, 9), Role::Client, more).await;
-    let Some(client) = client else {
-        return;
-    };
+    let more = json!({"retry_join": [loopback(1).to_string()], "retry_interval": "1s"});
+    let client = HttpAgent::consul("c", loopback(9), Role::Client, more).await;
     let mut servers = servers().await;
     sees(&client, "s1", "alive").await;
-    let own = vec![address(GROUP, 9).to_string()];
+    let own = vec![loopback(9).to_string()];
     register(&client, "before").await;
     within(async || resolves(&client, "before").await == own).await;
 
     let leads = leader(&servers.iter().collect::<Vec<_>>()).await;
-    servers.remove(leads).process.kill();
+    servers.remove(leads).process.kill().unwrap();
     let others: Vec<_> = servers.iter().collect();
     // What it has registered stays, and what it registers now is found.
     register(&client, "after").await;

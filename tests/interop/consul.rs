@@ -4,8 +4,8 @@
 use serde_json::json;
 
 use super::agents::{Agent as _, HttpAgent, Role, remembers, sees};
-use super::process::address;
 use crate::support::eventually;
+use crate::support::loopback;
 
 /// What the catalog of `agent` says of the health of a node.
 async fn serf_health(agent: &HttpAgent, node: &str) -> Option<(String, String)> {
@@ -36,12 +36,11 @@ async fn synced(client: &HttpAgent, count: usize) {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn a_consul_client_agent_is_a_node_while_it_lives() {
     let more = json!({});
-    let Some(mut client) = HttpAgent::consul("c", address(71, 2), Role::Client, more).await else {
-        return;
-    };
-    let herald = HttpAgent::herald("h", address(71, 1), Role::Server, json!({})).await;
+    let mut client = HttpAgent::consul("c", loopback(2), Role::Client, more).await;
+    let herald = HttpAgent::herald("h", loopback(1), Role::Server, json!({})).await;
     let joined = client.join(herald.address).await;
     assert_eq!(joined.code, 0, "{}", joined.err);
     sees(&herald, "c", "alive").await;
@@ -53,13 +52,19 @@ async fn a_consul_client_agent_is_a_node_while_it_lives() {
         .find(|line| line.starts_with("c "))
         .unwrap();
     let words: Vec<&str> = row.split_whitespace().collect();
-    let expected = ["c", "127.0.71.2:8301", "alive", "client", "1.8.7"];
+    let expected = [
+        "c",
+        &format!("{}:8301", loopback(2)),
+        "alive",
+        "client",
+        "1.8.7",
+    ];
     assert_eq!(words[..5], expected, "{row}");
     becomes(&herald, "c", PASSING).await;
     synced(&client, 1).await;
     // Killed: critical. Back: passing. Left: gone.
     remembers(&client, "h", &herald).await;
-    client.process.kill();
+    client.process.kill().unwrap();
     sees(&herald, "c", "failed").await;
     becomes(&herald, "c", CRITICAL).await;
     client.restart().await;
@@ -73,13 +78,12 @@ async fn a_consul_client_agent_is_a_node_while_it_lives() {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn a_herald_client_agent_is_a_node_of_a_consul_server() {
     let more = json!({});
-    let Some(server) = HttpAgent::consul("s", address(72, 1), Role::Server, more).await else {
-        return;
-    };
+    let server = HttpAgent::consul("s", loopback(1), Role::Server, more).await;
     server.leads().await;
-    let mut client = HttpAgent::herald("h", address(72, 2), Role::Client, json!({})).await;
+    let mut client = HttpAgent::herald("h", loopback(2), Role::Client, json!({})).await;
     client.join(server.address).await.is(
         0,
         "Successfully joined cluster by contacting 1 nodes.\n",
@@ -96,11 +100,17 @@ async fn a_herald_client_agent_is_a_node_of_a_consul_server() {
     let words: Vec<&str> = row.split_whitespace().collect();
     assert_eq!(
         words[..5],
-        ["h", "127.0.72.2:8301", "alive", "client", "1.8.7"],
+        [
+            "h",
+            &format!("{}:8301", loopback(2)),
+            "alive",
+            "client",
+            "1.8.7"
+        ],
         "{row}"
     );
     remembers(&client, "s", &client).await;
-    client.process.kill();
+    client.process.kill().unwrap();
     sees(&server, "h", "failed").await;
     client.restart().await;
     sees(&server, "h", "alive").await;
@@ -112,17 +122,16 @@ async fn a_herald_client_agent_is_a_node_of_a_consul_server() {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn a_herald_server_does_not_join_a_pool_with_a_consul_server() {
     let more = json!({});
-    let Some(server) = HttpAgent::consul("s", address(73, 1), Role::Server, more).await else {
-        return;
-    };
+    let server = HttpAgent::consul("s", loopback(1), Role::Server, more).await;
     server.leads().await;
-    let client = HttpAgent::consul("c", address(73, 2), Role::Client, json!({}));
-    let client = client.await.unwrap();
+    let client = HttpAgent::consul("c", loopback(2), Role::Client, json!({}));
+    let client = client.await;
     assert_eq!(client.join(server.address).await.code, 0);
     sees(&client, "s", "alive").await;
-    let herald = HttpAgent::herald("h", address(73, 3), Role::Server, json!({})).await;
+    let herald = HttpAgent::herald("h", loopback(3), Role::Server, json!({})).await;
     // Neither through the server itself nor through a client of it.
     for target in [server.address, client.address] {
         let refused = herald.join(target).await;
@@ -140,14 +149,13 @@ async fn a_herald_server_does_not_join_a_pool_with_a_consul_server() {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn a_consul_server_that_joins_a_herald_pool_is_refused() {
     let more = json!({});
-    let Some(server) = HttpAgent::consul("s", address(74, 1), Role::Server, more).await else {
-        return;
-    };
+    let server = HttpAgent::consul("s", loopback(1), Role::Server, more).await;
     server.leads().await;
-    let herald = HttpAgent::herald("h", address(74, 2), Role::Server, json!({})).await;
-    let client = HttpAgent::herald("c", address(74, 3), Role::Client, json!({})).await;
+    let herald = HttpAgent::herald("h", loopback(2), Role::Server, json!({})).await;
+    let client = HttpAgent::herald("c", loopback(3), Role::Client, json!({})).await;
     assert_eq!(client.join(herald.address).await.code, 0);
     sees(&herald, "c", "alive").await;
     let _ = server.join(herald.address).await;

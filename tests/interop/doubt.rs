@@ -3,24 +3,21 @@
 use serde_json::{Value, json};
 
 use super::agents::{Agent as _, HttpAgent, PORT, Role, SerfAgent, sees};
-use super::process::address;
 use crate::support::cluster::within;
-
-/// Third octet of the addresses here.
-const GROUP: u8 = 171;
+use crate::support::loopback;
 
 /// Settings with which gossip declares no member dead within a test.
 fn patient() -> Value {
     json!({
         "gossip_lan": {"suspicion_mult": 100},
-        "retry_join": [address(GROUP, 1).to_string()], "retry_interval": "1s"
+        "retry_join": [loopback(1).to_string()], "retry_interval": "1s"
     })
 }
 
-async fn consul_client(name: &str, number: u8) -> Option<HttpAgent> {
+async fn consul_client(name: &str, number: u8) -> HttpAgent {
     let mut settings = patient();
     settings["service"] = json!({"name": "web", "port": 80});
-    HttpAgent::consul(name, address(GROUP, number), Role::Client, settings).await
+    HttpAgent::consul(name, loopback(number), Role::Client, settings).await
 }
 
 /// Waits until DNS and `?passing` of `agent` have so many instances.
@@ -37,18 +34,13 @@ async fn entries(agent: &HttpAgent) -> [Value; 2] {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul and serf"]
 async fn a_killed_consul_agent_leaves_the_answers_while_members_and_entries_stay() {
-    let server = HttpAgent::herald("h", address(GROUP, 1), Role::Server, patient()).await;
-    let (Some(mut one), Some(two)) = (consul_client("c1", 2).await, consul_client("c2", 3).await)
-    else {
-        return;
-    };
+    let server = HttpAgent::herald("h", loopback(1), Role::Server, patient()).await;
+    let (mut one, two) = (consul_client("c1", 2).await, consul_client("c2", 3).await);
     // The slowest timers that serf has: a suspect is dead after half a minute.
     let join = format!("-join={}:{PORT}", server.address);
-    let Some(serf) = SerfAgent::start("s", address(GROUP, 4), &[&join, "-profile=wan"]).await
-    else {
-        return;
-    };
+    let serf = SerfAgent::start("s", loopback(4), &[&join, "-profile=wan"]).await;
     answers(&two, 2).await;
     for name in ["c1", "c2", "s"] {
         sees(&serf, name, "alive").await;
@@ -57,7 +49,7 @@ async fn a_killed_consul_agent_leaves_the_answers_while_members_and_entries_stay
     within(async || entries(&two).await[1][0]["CheckID"] == "serfHealth").await;
     let before = (entries(&two).await, two.statuses().await);
 
-    one.process.kill();
+    one.process.kill().unwrap();
     answers(&server, 1).await;
     answers(&two, 1).await;
     assert_eq!((entries(&two).await, two.statuses().await), before);

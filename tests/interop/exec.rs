@@ -3,8 +3,8 @@
 use serde_json::json;
 
 use super::agents::{HttpAgent, Role, sees};
-use super::process::address;
 use crate::support::eventually;
+use crate::support::loopback;
 
 /// Has the command of each make run a program on both agents, and show keys.
 async fn work_together(server: &HttpAgent, client: &HttpAgent) {
@@ -47,23 +47,19 @@ async fn work_together(server: &HttpAgent, client: &HttpAgent) {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn with_a_server_of_herald_and_a_client_agent_of_consul() {
     let more = json!({"disable_remote_exec": false});
-    let Some(client) = HttpAgent::consul("c", address(231, 2), Role::Client, more.clone()).await
-    else {
-        return;
-    };
-    let server = HttpAgent::herald("s", address(231, 1), Role::Server, more).await;
+    let client = HttpAgent::consul("c", loopback(2), Role::Client, more.clone()).await;
+    let server = HttpAgent::herald("s", loopback(1), Role::Server, more).await;
     work_together(&server, &client).await;
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn with_a_server_of_consul_and_a_client_agent_of_herald() {
     let more = json!({"disable_remote_exec": false});
-    let Some(server) = HttpAgent::consul("s", address(232, 1), Role::Server, more.clone()).await
-    else {
-        return;
-    };
-    let client = HttpAgent::herald("c", address(232, 2), Role::Client, more).await;
+    let server = HttpAgent::consul("s", loopback(1), Role::Server, more.clone()).await;
+    let client = HttpAgent::herald("c", loopback(2), Role::Client, more).await;
     work_together(&server, &client).await;
 }

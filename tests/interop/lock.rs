@@ -6,10 +6,9 @@ use crate::cli::{ask, finish, program};
 use crate::support::agent::TestAgent;
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn both_makes_of_the_command_lock_keep_each_other_out_and_hand_over() {
-    let Some(consul) = consul() else {
-        return;
-    };
+    let consul = consul();
     let agent = TestAgent::settled().await;
     let address = agent.http_address();
     for limit in [1, 2] {

@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use super::agents::{HttpAgent, Role};
-use super::process::address;
 use crate::support::front::Authority;
+use crate::support::loopback;
 
 /// Port of calls.
 const PORT: u16 = 8300;
@@ -152,12 +152,14 @@ fn write(writer: &mut Writer<'_>, value: &Value) {
     }
 }
 
-/// A leading server of each make, on the addresses of `group`, each with a pool.
-async fn servers(group: u8, config: PoolConfig, more: Value) -> Vec<Served> {
-    let herald = HttpAgent::herald("h", address(group, 1), Role::Server, more.clone()).await;
-    let consul = HttpAgent::consul("h", address(group, 2), Role::Server, more).await;
-    let mut servers = vec![Served::new(herald, config.clone())];
-    servers.extend(consul.map(|consul| Served::new(consul, config)));
+/// A leading server of each make, each with a pool.
+async fn servers(config: PoolConfig, more: Value) -> Vec<Served> {
+    let herald = HttpAgent::herald("h", loopback(1), Role::Server, more.clone()).await;
+    let consul = HttpAgent::consul("h", loopback(2), Role::Server, more).await;
+    let servers = vec![
+        Served::new(herald, config.clone()),
+        Served::new(consul, config),
+    ];
     for served in &servers {
         served.leads().await;
     }
@@ -171,8 +173,9 @@ async fn assert_waiting(calls: &mut JoinSet<Called>) {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn servers_of_either_make_answer_calls() {
-    for served in servers(141, PoolConfig::default(), json!({})).await {
+    for served in servers(PoolConfig::default(), json!({})).await {
         let peers = served.call("Status.Peers", &json!({})).await.unwrap();
         let mut peers = Reader::new(&peers);
         assert_eq!(peers.array().unwrap(), 1);
@@ -191,8 +194,9 @@ async fn servers_of_either_make_answer_calls() {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn a_blocking_query_ends_with_the_change() {
-    for served in servers(142, PoolConfig::default(), json!({})).await {
+    for served in servers(PoolConfig::default(), json!({})).await {
         served.register("web1").await;
         let (index, _) = served.web().await;
         let mut calls = JoinSet::new();
@@ -206,8 +210,9 @@ async fn a_blocking_query_ends_with_the_change() {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn three_hundred_blocking_queries_share_a_connection() {
-    for served in servers(143, PoolConfig::default(), json!({})).await {
+    for served in servers(PoolConfig::default(), json!({})).await {
         served.register("web1").await;
         let (index, _) = served.web().await;
         let mut calls = JoinSet::new();
@@ -227,14 +232,15 @@ async fn three_hundred_blocking_queries_share_a_connection() {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn a_killed_server_breaks_its_calls_and_is_called_again_once_it_is_back() {
-    for mut served in servers(144, PoolConfig::default(), json!({})).await {
+    for mut served in servers(PoolConfig::default(), json!({})).await {
         served.register("web1").await;
         let (index, _) = served.web().await;
         let mut calls = JoinSet::new();
         served.begin(&mut calls, "Health.ServiceNodes", &query(index));
         assert_waiting(&mut calls).await;
-        served.server.process.kill();
+        served.server.process.kill().unwrap();
         let error = calls.join_next().await.unwrap().unwrap().unwrap_err();
         assert_eq!(error.to_string(), "rpc error making call: EOF");
         let error = served.call("Status.Ping", &json!({})).await.unwrap_err();
@@ -250,6 +256,7 @@ async fn a_killed_server_breaks_its_calls_and_is_called_again_once_it_is_back() 
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn a_server_is_called_over_tls_if_the_authority_vouches_for_it() {
     let (authority, foreign) = (Authority::new(), Authority::new());
     authority.sign(NAME);
@@ -279,7 +286,7 @@ async fn a_server_is_called_over_tls_if_the_authority_vouches_for_it() {
         "cert_file": file(&format!("{NAME}.pem")), "key_file": file(&format!("{NAME}.key")),
         "ca_file": file("ca.pem"), "verify_incoming": true, "verify_outgoing": true,
     });
-    for served in servers(145, strict, more).await {
+    for served in servers(strict, more).await {
         served.register("web1").await;
         assert_eq!(served.web().await.1, 1);
         for config in [deceived.clone(), PoolConfig::default()] {

@@ -2,7 +2,7 @@
 //!
 //! Each test starts both, joins them, and asks either. What is expected is what the agent shows
 //! with a server of its own make: `HERALD_INTEROP_CONTROL=1` puts one in herald's place, and all
-//! tests here must pass with it too, but for what they then leave out in plain sight.
+//! tests here must pass with it too, except `what_is_not_served_is_an_error_at_once`.
 
 mod departures;
 mod errors;
@@ -22,8 +22,8 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::agents::{HttpAgent, Role, sees};
-use super::process::address;
 use crate::support::http::Reply;
+use crate::support::loopback;
 
 /// A server `h`, and a client agent `c` that has joined it and is in its catalog.
 struct Pair {
@@ -36,32 +36,32 @@ fn is_control() -> bool {
     std::env::var_os("HERALD_INTEROP_CONTROL").is_some()
 }
 
-/// Both, on the addresses of `group`; `None` without the reference.
-async fn pair(group: u8) -> Option<Pair> {
-    pair_with(group, json!({}), json!({})).await
+/// Starts both.
+async fn pair() -> Pair {
+    pair_with(json!({}), json!({})).await
 }
 
 /// The same with more configuration for the server and for the agent.
-async fn pair_with(group: u8, server: Value, agent: Value) -> Option<Pair> {
-    let pair = strangers(group, server, agent).await?;
+async fn pair_with(server: Value, agent: Value) -> Pair {
+    let pair = strangers(server, agent).await;
     // Its first full sync has been: the metadata come from nowhere else.
     within(30, "the agent is in the catalog", async || {
         let node = pair.server.get("/v1/catalog/node/c").await.json();
         node["Node"]["Meta"]["rack"] == "r1"
     })
     .await;
-    Some(pair)
+    pair
 }
 
 /// The same as soon as they are members of one pool.
-async fn strangers(group: u8, server: Value, mut agent: Value) -> Option<Pair> {
+async fn strangers(server: Value, mut agent: Value) -> Pair {
     agent["node_meta"] = json!({"rack": "r1"});
-    let agent = HttpAgent::consul("c", address(group, 2), Role::Client, agent).await?;
-    let server = start_server(address(group, 1), server).await;
+    let agent = HttpAgent::consul("c", loopback(2), Role::Client, agent).await;
+    let server = start_server(loopback(1), server).await;
     join(&agent, server.address).await;
     sees(&server, "c", "alive").await;
     sees(&agent, "h", "alive").await;
-    Some(Pair { server, agent })
+    Pair { server, agent }
 }
 
 async fn start_server(own: Ipv4Addr, more: Value) -> HttpAgent {
@@ -69,7 +69,6 @@ async fn start_server(own: Ipv4Addr, more: Value) -> HttpAgent {
         return HttpAgent::herald("h", own, Role::Server, more).await;
     }
     let server = HttpAgent::consul("h", own, Role::Server, more).await;
-    let server = server.expect("the client is of the same make");
     server.leads().await;
     server
 }

@@ -6,17 +6,13 @@ use std::os::unix::ffi::OsStrExt as _;
 use serde_json::json;
 
 use super::agents::{Agent as _, HttpAgent, PORT, Role, SerfAgent, forgets, remembers, sees};
-use super::process::address;
 use crate::support::eventually;
+use crate::support::loopback;
 
-/// A herald server `h` and a serf agent `s` in one pool; `None` without serf.
-async fn pair(
-    group: u8,
-    more: serde_json::Value,
-    flags: &[&str],
-) -> Option<(HttpAgent, SerfAgent)> {
-    let serf = SerfAgent::start("s", address(group, 2), flags).await?;
-    let herald = HttpAgent::herald("h", address(group, 1), Role::Server, more).await;
+/// A herald server `h` and a serf agent `s` in one pool.
+async fn pair(more: serde_json::Value, flags: &[&str]) -> (HttpAgent, SerfAgent) {
+    let serf = SerfAgent::start("s", loopback(2), flags).await;
+    let herald = HttpAgent::herald("h", loopback(1), Role::Server, more).await;
     let joined = herald.join(serf.address).await;
     joined.is(
         0,
@@ -25,15 +21,14 @@ async fn pair(
     );
     sees(&herald, "s", "alive").await;
     sees(&serf, "h", "alive").await;
-    Some((herald, serf))
+    (herald, serf)
 }
 
 #[tokio::test]
+#[ignore = "needs serf"]
 async fn each_sees_the_other_alive_with_its_tags() {
     let flags = ["-tag=role=cache", "-tag=rack=r 1"];
-    let Some((herald, serf)) = pair(61, json!({}), &flags).await else {
-        return;
-    };
+    let (herald, serf) = pair(json!({}), &flags).await;
     let tags = herald.tags("s").await.unwrap();
     let tags: Vec<(&str, &str)> = tags.iter().map(|(k, v)| (&**k, &**v)).collect();
     assert_eq!(tags, [("rack", "r 1"), ("role", "cache")]);
@@ -55,12 +50,11 @@ async fn each_sees_the_other_alive_with_its_tags() {
 }
 
 #[tokio::test]
+#[ignore = "needs serf"]
 async fn a_killed_serf_agent_is_failed_and_comes_back_alive() {
-    let Some((herald, mut serf)) = pair(62, json!({}), &[]).await else {
-        return;
-    };
+    let (herald, mut serf) = pair(json!({}), &[]).await;
     remembers(&serf, "h", &herald).await;
-    serf.process.kill();
+    serf.process.kill().unwrap();
     sees(&herald, "s", "failed").await;
     serf.restart().await;
     sees(&herald, "s", "alive").await;
@@ -68,12 +62,11 @@ async fn a_killed_serf_agent_is_failed_and_comes_back_alive() {
 }
 
 #[tokio::test]
+#[ignore = "needs serf"]
 async fn a_killed_herald_agent_is_failed_and_comes_back_alive() {
-    let Some((mut herald, serf)) = pair(63, json!({}), &[]).await else {
-        return;
-    };
+    let (mut herald, serf) = pair(json!({}), &[]).await;
     remembers(&herald, "s", &herald).await;
-    herald.process.kill();
+    herald.process.kill().unwrap();
     sees(&serf, "h", "failed").await;
     herald.restart().await;
     sees(&serf, "h", "alive").await;
@@ -81,11 +74,10 @@ async fn a_killed_herald_agent_is_failed_and_comes_back_alive() {
 }
 
 #[tokio::test]
+#[ignore = "needs serf"]
 async fn whoever_leaves_has_left_for_the_other() {
-    let Some((herald, serf)) = pair(64, json!({}), &[]).await else {
-        return;
-    };
-    let second = SerfAgent::start("t", address(64, 3), &[]).await.unwrap();
+    let (herald, serf) = pair(json!({}), &[]).await;
+    let second = SerfAgent::start("t", loopback(3), &[]).await;
     let target = format!("{}:{PORT}", herald.address);
     let joined = second.run(&["join", &target], &[]).await;
     assert_eq!(joined.code, 0, "{}", joined.err);
@@ -100,16 +92,13 @@ async fn whoever_leaves_has_left_for_the_other() {
 }
 
 #[tokio::test]
+#[ignore = "needs serf"]
 async fn a_failed_agent_can_be_declared_to_have_left_from_either_side() {
-    let Some((herald, mut serf)) = pair(65, json!({}), &[]).await else {
-        return;
-    };
+    let (herald, mut serf) = pair(json!({}), &[]).await;
     let target = format!("-join={}:{PORT}", herald.address);
-    let mut second = SerfAgent::start("t", address(65, 3), &[&target])
-        .await
-        .unwrap();
+    let mut second = SerfAgent::start("t", loopback(3), &[&target]).await;
     sees(&serf, "t", "alive").await;
-    second.process.kill();
+    second.process.kill().unwrap();
     sees(&serf, "t", "failed").await;
     sees(&herald, "t", "failed").await;
     herald.run(&["force-leave", "t"]).await.is(0, "", "");
@@ -119,7 +108,7 @@ async fn a_failed_agent_can_be_declared_to_have_left_from_either_side() {
     let pruned = serf.run(&["force-leave", "-prune", "t"], &[]).await;
     assert_eq!(pruned.code, 0, "{}", pruned.err);
     forgets(&herald, "t").await;
-    serf.process.kill();
+    serf.process.kill().unwrap();
     sees(&herald, "s", "failed").await;
     herald
         .run(&["force-leave", "-prune", "s"])
@@ -129,10 +118,9 @@ async fn a_failed_agent_can_be_declared_to_have_left_from_either_side() {
 }
 
 #[tokio::test]
+#[ignore = "needs serf"]
 async fn user_events_go_both_ways() {
-    let Some((herald, serf)) = pair(66, json!({}), &[]).await else {
-        return;
-    };
+    let (herald, serf) = pair(json!({}), &[]).await;
     let fired = herald.run(&["event", "-name=deploy", "v2"]).await;
     assert_eq!(fired.code, 0, "{}", fired.err);
     assert!(fired.out.starts_with("Event ID: "), "{}", fired.out);
@@ -161,14 +149,13 @@ async fn user_events_go_both_ways() {
 const KEYS: [&str; 2] = ["AAECAwQFBgcICQoLDA0ODw==", "EBESExQVFhcYGRobHB0eHw=="];
 
 #[tokio::test]
+#[ignore = "needs serf"]
 async fn an_encrypted_pool_is_joined_with_its_key_only() {
     let encrypted = json!({"encrypt": KEYS[0]});
     let flag = format!("-encrypt={}", KEYS[0]);
-    let Some((herald, serf)) = pair(67, encrypted, &[&flag]).await else {
-        return;
-    };
+    let (herald, serf) = pair(encrypted, &[&flag]).await;
     for (number, more) in [(3, json!({"encrypt": KEYS[1]})), (4, json!({}))] {
-        let other = HttpAgent::herald("other", address(67, number), Role::Client, more).await;
+        let other = HttpAgent::herald("other", loopback(number), Role::Client, more).await;
         let refused = other.join(serf.address).await;
         assert_eq!(refused.code, 1, "{}", refused.out);
         let refused = other.join(herald.address).await;
@@ -180,12 +167,11 @@ async fn an_encrypted_pool_is_joined_with_its_key_only() {
 }
 
 #[tokio::test]
+#[ignore = "needs serf"]
 async fn keys_are_rotated_over_both_kinds_of_agents() {
     let encrypted = json!({"encrypt": KEYS[0]});
     let flag = format!("-encrypt={}", KEYS[0]);
-    let Some((herald, serf)) = pair(68, encrypted, &[&flag]).await else {
-        return;
-    };
+    let (herald, serf) = pair(encrypted, &[&flag]).await;
     // From serf: the LAN pool only.
     for step in ["-install", "-use"] {
         let done = serf
@@ -232,10 +218,9 @@ async fn keys_are_rotated_over_both_kinds_of_agents() {
 }
 
 #[tokio::test]
+#[ignore = "needs serf"]
 async fn round_trip_times_are_known_to_both() {
-    let Some((herald, serf)) = pair(69, json!({}), &[]).await else {
-        return;
-    };
+    let (herald, serf) = pair(json!({}), &[]).await;
     // Coordinates come with the answers to probes.
     eventually(async || serf.run(&["rtt", "s", "h"], &[]).await.code == 0).await;
     let reached = serf.run(&["reachability"], &[]).await;

@@ -3,28 +3,27 @@
 use serde_json::json;
 
 use super::agents::{Agent as _, HttpAgent, Role, sees};
-use super::process::address;
 use crate::support::eventually;
+use crate::support::loopback;
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn herald_servers_take_over_from_consul_servers_under_running_clients() {
     let start = async |name: &str, number: u8, role| {
-        HttpAgent::consul(name, address(75, number), role, json!({})).await
+        HttpAgent::consul(name, loopback(number), role, json!({})).await
     };
-    let Some(mut server) = start("s", 1, Role::Server).await else {
-        return;
-    };
+    let mut server = start("s", 1, Role::Server).await;
     server.leads().await;
-    let first = start("c1", 2, Role::Client).await.unwrap();
-    let second = start("c2", 3, Role::Client).await.unwrap();
+    let first = start("c1", 2, Role::Client).await;
+    let second = start("c2", 3, Role::Client).await;
     for client in [&first, &second] {
         assert_eq!(client.join(server.address).await.code, 0);
     }
     sees(&first, "c2", "alive").await;
     // While the server lives, herald stays out; once it has failed, herald comes in.
-    let herald = HttpAgent::herald("h", address(75, 4), Role::Server, json!({})).await;
+    let herald = HttpAgent::herald("h", loopback(4), Role::Server, json!({})).await;
     assert_eq!(herald.join(first.address).await.code, 1);
-    server.process.kill();
+    server.process.kill().unwrap();
     sees(&first, "s", "failed").await;
     sees(&second, "s", "failed").await;
     herald.join(first.address).await.is(

@@ -10,10 +10,10 @@ use herald::client::dns::{Answer, Question, ask};
 use herald::client::http::HttpClient;
 use herald::config::{Config, Flags, Setting, SettingValue};
 use herald::gossip::serf::UserEvent;
+use herald_testkit::Directory;
 use serde_json::Value;
 use tokio::sync::broadcast;
 
-use super::directory::Directory;
 use super::eventually;
 use super::http::get;
 

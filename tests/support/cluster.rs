@@ -3,10 +3,8 @@
 //!
 //! Long, since tests ask the same server in many ways.
 
-use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -14,13 +12,12 @@ use std::time::Duration;
 use herald::client::dns::{Answer, Question, ask};
 use herald::client::http::{HttpClient, RequestError};
 use herald::client::{Transport, dig};
+use herald_testkit::{Directory, Process, Signal};
 use hyper::Method;
 use hyper::body::Bytes;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use serde_json::{Value, json};
 
-use super::directory::Directory;
+use super::loopback;
 
 /// Longest wait for servers to agree on something: gossip believes a name at another address only
 /// half a minute after it was lost at the old one.
@@ -46,6 +43,8 @@ pub(crate) struct Server {
     pub(crate) ip: Ipv4Addr,
     /// Where HTTP and DNS answer, if not at the same address.
     pub(crate) client: Ipv4Addr,
+    /// Before `directory`, so that it is dropped first.
+    process: Option<Process>,
     /// Its files; they stay when it ends.
     pub(crate) directory: Directory,
     /// Words before the program, which must become it.
@@ -56,7 +55,6 @@ pub(crate) struct Server {
     pub(crate) life: Arc<AtomicU64>,
     program: PathBuf,
     arguments: Vec<String>,
-    child: Option<Child>,
 }
 
 impl Server {
@@ -91,36 +89,22 @@ impl Server {
                 .unwrap_or_else(|| env!("CARGO_BIN_EXE_herald").into())
                 .into(),
             arguments: arguments.to_vec(),
-            child: None,
+            process: None,
         }
     }
 
     /// Starts it, again with what it was started with before.
     pub(crate) fn start(&mut self) {
-        assert!(self.child.is_none(), "{} runs already", self.name);
-        let log = File::options()
-            .create(true)
-            .append(true)
-            .open(self.log_path());
-        let log = log.unwrap();
+        assert!(self.process.is_none(), "{} runs already", self.name);
         let program = path(&self.program).to_owned();
         let mut words = self.behind.iter().chain([&program]);
-        let mut command = Command::new(words.next().expect("there is the program"));
-        command.args(words);
-        for (name, _) in std::env::vars() {
-            if name.starts_with("CONSUL_") || name.starts_with("HERALD_") {
-                command.env_remove(name);
-            }
-        }
-        let child = command
+        let mut command = herald_testkit::command(words.next().expect("there is the program"));
+        command
+            .args(words)
             .args(&self.arguments)
             .envs(self.variables.iter().cloned())
-            .current_dir(&self.directory.0)
-            .stdin(Stdio::null())
-            .stdout(log.try_clone().unwrap())
-            .stderr(log)
-            .spawn();
-        self.child = Some(child.unwrap());
+            .current_dir(&self.directory.0);
+        self.process = Some(Process::start(command, &self.log_path()).unwrap());
         self.life.fetch_add(1, Ordering::SeqCst);
     }
 
@@ -156,7 +140,7 @@ impl Server {
 
     /// Whether it runs, as far as the test knows.
     pub(crate) fn runs(&self) -> bool {
-        self.child.is_some()
+        self.process.is_some()
     }
 
     /// Whoever answers for a server that has ended is not it.
@@ -165,20 +149,14 @@ impl Server {
     /// It has ended by itself.
     #[track_caller]
     fn assert_lives(&self) {
-        let Some(child) = &self.child else {
-            return;
-        };
-        let state = std::fs::read_to_string(format!("/proc/{}/stat", child.id()));
-        let ended = state.is_ok_and(|state| state.contains(") Z "));
-        assert!(!ended, "{} has ended by itself", self.name);
+        let lives = self.process.as_ref().is_none_or(Process::is_running);
+        assert!(lives, "{} has ended by itself", self.name);
     }
 
     /// Ends it as `kill -9` does.
     pub(crate) fn kill(&mut self) {
         self.ends();
-        let mut child = self.child.take().expect("it runs");
-        child.kill().unwrap();
-        child.wait().unwrap();
+        self.process.take().expect("it runs").kill().unwrap();
     }
 
     /// Sends a signal.
@@ -187,9 +165,8 @@ impl Server {
             Signal::SIGCONT => drop(self.life.fetch_add(1, Ordering::SeqCst)),
             _ => self.ends(),
         }
-        let child = self.child.as_ref().expect("it runs");
-        let id = i32::try_from(child.id()).expect("process ids fit");
-        kill(Pid::from_raw(id), signal).unwrap();
+        let process = self.process.as_ref().expect("it runs");
+        process.signal(signal).unwrap();
     }
 
     /// Ends it as an operator does who wants it back, and waits until it has ended.
@@ -206,11 +183,11 @@ impl Server {
 
     /// Whether it has ended by itself.
     pub(crate) fn has_ended(&mut self) -> bool {
-        let child = self.child.as_mut().expect("it runs");
-        let ended = child.try_wait().unwrap().is_some();
+        let process = self.process.as_mut().expect("it runs");
+        let ended = process.exit_status().unwrap().is_some();
         if ended {
             self.ends();
-            self.child = None;
+            self.process = None;
         }
         ended
     }
@@ -332,12 +309,8 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            // It may have ended already.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-        if std::thread::panicking() {
+        // A running process prints the log itself.
+        if std::thread::panicking() && !self.runs() {
             eprintln!("--- {} at {}\n{}", self.name, self.ip, self.log());
         }
     }
@@ -345,47 +318,34 @@ impl Drop for Server {
 
 /// Several servers of one datacenter.
 pub(crate) struct TestCluster {
-    /// Third octet of their addresses: the test's own.
-    group: u8,
     pub(crate) servers: Vec<Server>,
 }
 
 impl TestCluster {
-    /// The address number `number` of a test. Another run of all tests at the same time has others.
-    pub(crate) fn ip(group: u8, number: u8) -> Ipv4Addr {
-        let run = std::process::id() % 200;
-        let run = u8::try_from(run).expect("it is below 200");
-        Ipv4Addr::new(127, 16 + run, group, number)
+    /// Starts `count` servers that wait for each other, and waits until they have a leader.
+    pub(crate) async fn start(count: u8) -> Self {
+        Self::start_with(count, &[]).await
     }
 
-    /// Starts `count` servers that wait for each other, and waits until they have a leader.
-    pub(crate) async fn start(group: u8, count: u8) -> Self {
-        let mut cluster = Self {
-            group,
-            servers: Vec::new(),
-        };
+    /// The same with further flags.
+    pub(crate) async fn start_with(count: u8, flags: &[&str]) -> Self {
+        let mut cluster = Self::empty();
         let expect = format!("-bootstrap-expect={count}");
         for number in 1..=count {
-            cluster.add(number, &[&expect]);
+            cluster.add(number, &[&[&*expect], flags].concat());
         }
         cluster.elects().await;
         cluster
     }
 
     /// Starts three servers with [`PATIENT`], and waits until they have a leader.
-    pub(crate) async fn patient(group: u8) -> Self {
-        let mut cluster = Self::empty(group);
-        for number in 1..=3 {
-            cluster.add(number, &["-bootstrap-expect=3", PATIENT]);
-        }
-        cluster.elects().await;
-        cluster
+    pub(crate) async fn patient() -> Self {
+        Self::start_with(3, &[PATIENT]).await
     }
 
     /// Servers without any yet.
-    pub(crate) fn empty(group: u8) -> Self {
+    pub(crate) fn empty() -> Self {
         Self {
-            group,
             servers: Vec::new(),
         }
     }
@@ -405,7 +365,7 @@ impl TestCluster {
 
     /// The same, neither started nor one of the servers yet.
     pub(crate) fn prepare(&self, name: &str, number: u8, flags: &[&str]) -> Server {
-        let (directory, ip) = (Directory::new(), Self::ip(self.group, number));
+        let (directory, ip) = (Directory::new(), loopback(number));
         let file = directory.write("quick.json", QUICK);
         let mut arguments = vec![
             "agent".to_owned(),
@@ -432,7 +392,7 @@ impl TestCluster {
 
     /// The same with further flags.
     pub(crate) fn client_with(&self, name: &str, number: u8, flags: &[&str]) -> Server {
-        let (directory, ip) = (Directory::new(), Self::ip(self.group, number));
+        let (directory, ip) = (Directory::new(), loopback(number));
         let file = directory.write("quick.json", QUICK);
         let mut arguments = vec![
             "agent".to_owned(),

@@ -2,11 +2,11 @@
 
 pub(crate) mod agent;
 pub(crate) mod cluster;
-pub(crate) mod directory;
 pub(crate) mod front;
 pub(crate) mod history;
 pub(crate) mod http;
 pub(crate) mod load;
+mod loopback;
 pub(crate) mod network;
 pub(crate) mod node;
 pub(crate) mod parts;
@@ -14,6 +14,8 @@ pub(crate) mod peers;
 pub(crate) mod script;
 
 use std::time::Duration;
+
+pub(crate) use loopback::loopback;
 
 /// Waits until `holds`, at most 10 s.
 ///

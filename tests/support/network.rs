@@ -4,12 +4,11 @@
 
 use std::fs::File;
 use std::net::Ipv4Addr;
-use std::process::Command;
 
+use herald_testkit::Directory;
 use nix::sched::{CloneFlags, setns};
 
 use super::cluster::{QUICK, Server, TestCluster};
-use super::directory::Directory;
 
 /// What a machine cannot do any more on the network of the servers.
 #[derive(Clone, Copy, Debug)]
@@ -32,8 +31,8 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    /// A network of so many machines; `None`, said loudly, where the system has none to give.
-    pub(crate) fn new(test: &str, machines: u8) -> Option<Self> {
+    /// A network of so many machines. Needs root, `ip` and `nft`.
+    pub(crate) fn new(test: &str, machines: u8) -> Self {
         let name = format!("herald-{}-{test}", std::process::id());
         let outside = File::open("/proc/thread-self/ns/net").unwrap();
         let mut network = Self {
@@ -41,13 +40,8 @@ impl Network {
             machines: 0,
             outside,
         };
-        match network.make(machines) {
-            Ok(()) => Some(network),
-            Err(reason) => {
-                eprintln!("SKIPPED: network namespaces cannot be made here: {reason}");
-                None
-            }
-        }
+        network.make(machines).expect("namespaces can be made");
+        network
     }
 
     fn make(&mut self, machines: u8) -> Result<(), String> {
@@ -104,7 +98,7 @@ impl Network {
 
     /// The same with these flags.
     pub(crate) async fn cluster_with(&self, count: u8, flags: &[&str]) -> TestCluster {
-        let mut cluster = TestCluster::empty(0);
+        let mut cluster = TestCluster::empty();
         for number in 1..=count {
             let mut further = vec!["-server".to_owned(), format!("-bootstrap-expect={count}")];
             further.extend(flags.iter().map(|flag| (*flag).to_owned()));
@@ -229,7 +223,7 @@ fn nft(machine: &str, words: &[&str]) -> Result<(), String> {
 /// Runs a program of the system that ends at once.
 pub(crate) fn run(words: &[&str]) -> Result<(), String> {
     let (program, arguments) = words.split_first().expect("there is a program");
-    let done = Command::new(program).args(arguments).output();
+    let done = herald_testkit::command(program).args(arguments).output();
     let done = done.map_err(|error| format!("{program}: {error}"))?;
     if done.status.success() {
         return Ok(());

@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use super::{Pair, pair, within};
 use crate::interop::agents::{Agent as _, remembers, sees};
+use crate::support::loopback;
 
 /// An instance of `web` whose TTL check passes.
 async fn register(pair: &Pair, number: u8) {
@@ -35,10 +36,9 @@ async fn life(pair: &Pair) -> Value {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn maintenance_takes_a_service_or_the_node_out_and_back() {
-    let Some(pair) = pair(93).await else {
-        return;
-    };
+    let pair = pair().await;
     register(&pair, 1).await;
     register(&pair, 2).await;
     let question = "web.service.consul A";
@@ -65,10 +65,9 @@ async fn maintenance_takes_a_service_or_the_node_out_and_back() {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn what_is_deregistered_is_gone_and_a_leaving_agent_goes_with_all_it_has() {
-    let Some(mut pair) = pair(94).await else {
-        return;
-    };
+    let mut pair = pair().await;
     register(&pair, 1).await;
     register(&pair, 2).await;
     let check = json!({"ID": "disk", "Name": "disk", "TTL": "1h", "Status": "passing"});
@@ -107,28 +106,28 @@ async fn what_is_deregistered_is_gone_and_a_leaving_agent_goes_with_all_it_has()
     assert_eq!(services["web"], Value::Null);
     // It may come back.
     within(15, "the agent has ended", async || {
-        pair.agent.process.ended().is_some()
+        pair.agent.process.exit_status().unwrap().is_some()
     })
     .await;
     pair.agent.restart().await;
     let joined = pair.agent.join(pair.server.address).await;
     assert_eq!(joined.code, 0, "{}", joined.err);
     pair.resolves(question, &["10.1.0.2"]).await;
-    pair.resolves("c.node.consul A", &["127.0.94.2"]).await;
+    pair.resolves("c.node.consul A", &[&loopback(2).to_string()])
+        .await;
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn a_killed_agent_leaves_the_names_and_brings_all_back_when_it_returns() {
-    let Some(mut pair) = pair(95).await else {
-        return;
-    };
+    let mut pair = pair().await;
     register(&pair, 1).await;
     register(&pair, 2).await;
     let question = "web.service.consul A";
     let both: &[&str] = &["10.1.0.1", "10.1.0.2"];
     pair.resolves(question, both).await;
     remembers(&pair.agent, "h", &pair.server).await;
-    pair.agent.process.kill();
+    pair.agent.process.kill().unwrap();
     sees(&pair.server, "c", "failed").await;
     pair.hides(question).await;
     assert_eq!(life(&pair).await, "critical");
@@ -145,16 +144,15 @@ async fn a_killed_agent_leaves_the_names_and_brings_all_back_when_it_returns() {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn a_server_that_has_lost_its_catalog_gets_everything_back() {
-    let Some(mut pair) = pair(96).await else {
-        return;
-    };
+    let mut pair = pair().await;
     register(&pair, 1).await;
     let question = "web.service.consul A";
     pair.resolves(question, &["10.1.0.1"]).await;
     remembers(&pair.server, "c", &pair.server).await;
     remembers(&pair.agent, "h", &pair.server).await;
-    pair.server.process.kill();
+    pair.server.process.kill().unwrap();
     // Without a server, reads fail at once instead of waiting.
     let failed = pair.agent.get("/v1/health/service/web").await;
     assert_eq!(failed.status, 500, "{}", failed.text());
@@ -163,7 +161,7 @@ async fn a_server_that_has_lost_its_catalog_gets_everything_back() {
     let expected = (500, "No known Consul servers");
     assert_eq!((failed.status, failed.text().as_str()), expected);
     // Both keep the catalog on disk.
-    let raft = pair.server.process.directory.0.join("data/raft");
+    let raft = pair.server.directory.0.join("data/raft");
     std::fs::remove_dir_all(&raft).unwrap();
     pair.server.restart().await;
     sees(&pair.agent, "h", "alive").await;
@@ -183,16 +181,15 @@ async fn a_server_that_has_lost_its_catalog_gets_everything_back() {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn a_server_that_leaves_is_no_longer_known_to_the_agent() {
-    let Some(mut pair) = pair(97).await else {
-        return;
-    };
+    let mut pair = pair().await;
     register(&pair, 1).await;
     pair.counts("web", "", 1).await;
     let left = pair.server.run(&["leave"]).await;
     assert_eq!(left.code, 0, "{}", left.err);
     within(30, "the server has ended", async || {
-        pair.server.process.ended().is_some()
+        pair.server.process.exit_status().unwrap().is_some()
     })
     .await;
     within(30, "the agent knows no server", async || {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::{Pair, is_control, pair};
+use super::{Pair, pair};
 use crate::support::http::{self, Reply};
 
 /// Longest that an error may take: far less than what the agent spends on repeating calls.
@@ -23,14 +23,9 @@ async fn ask(pair: &Pair, method: &str, path: &str, body: &Value) -> Reply {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn what_is_not_served_is_an_error_at_once() {
-    if is_control() {
-        eprintln!("SKIPPED: the reference serves all of this");
-        return;
-    }
-    let Some(pair) = pair(100).await else {
-        return;
-    };
+    let pair = pair().await;
     pair.register(json!({"Name": "web", "Port": 80, "Address": "10.1.0.1"}))
         .await;
     let none = Value::Null;
@@ -96,10 +91,9 @@ fn wrong_registrations() -> [(Value, &'static str); 4] {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn mistakes_are_told_in_the_same_words() {
-    let Some(pair) = pair(101).await else {
-        return;
-    };
+    let pair = pair().await;
     let refused = async |method, path, body: &Value, expected: &str| {
         let reply = ask(&pair, method, path, body).await;
         let have = reply.text();

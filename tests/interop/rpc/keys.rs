@@ -6,10 +6,9 @@ use super::pair;
 use crate::keys::{acquires, on_key, said, send, session, transact};
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn the_agent_passes_on_keys_sessions_and_transactions() {
-    let Some(pair) = pair(233).await else {
-        return;
-    };
+    let pair = pair().await;
     let at = pair.agent.http();
     super::within(30, "the agent has its check", async || {
         send(at, "GET health/node/c", "").await.json()[0].is_object()

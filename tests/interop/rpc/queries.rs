@@ -6,10 +6,9 @@ use super::{pair, resolves};
 use crate::support::http::request;
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn an_agent_keeps_and_runs_prepared_queries() {
-    let Some(pair) = pair(234).await else {
-        return;
-    };
+    let pair = pair().await;
     for (tag, address) in [("a", "10.1.0.1"), ("b", "10.1.0.2")] {
         pair.register(json!({"ID": tag, "Name": "web", "Tags": [tag], "Address": address}))
             .await;

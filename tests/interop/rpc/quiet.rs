@@ -23,10 +23,9 @@ fn complaints(log: &str) -> Vec<&str> {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn nothing_is_wrong_in_the_log_of_an_agent_after_a_plain_run() {
-    let Some(pair) = pair(102).await else {
-        return;
-    };
+    let pair = pair().await;
     pair.register(
         json!({"ID": "web-1", "Name": "web", "Address": "10.1.0.1", "Port": 80,
         "Check": {"CheckID": "beat", "TTL": "1h"}}),
@@ -76,10 +75,9 @@ async fn nothing_is_wrong_in_the_log_of_an_agent_after_a_plain_run() {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn an_agent_finds_its_services_as_it_has_sent_them_and_writes_none_anew() {
-    let Some(mut pair) = pair(112).await else {
-        return;
-    };
+    let mut pair = pair().await;
     let services = [
         json!({"Name": "plain", "Port": 80}),
         json!({"Name": "empty", "Tags": [], "Meta": {}}),
@@ -104,7 +102,7 @@ async fn an_agent_finds_its_services_as_it_has_sent_them_and_writes_none_anew() 
         written.push(index(&pair, service).await);
     }
     // It compares all that it has kept with the server's catalog after its start.
-    pair.agent.process.kill();
+    pair.agent.process.kill().unwrap();
     let before = pair.agent.process.log().len();
     pair.agent.restart().await;
     super::join(&pair.agent, pair.server.address).await;

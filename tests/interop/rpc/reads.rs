@@ -5,11 +5,12 @@ use serde_json::{Value, json};
 
 use super::{Pair, pair, resolves, within};
 use crate::support::http::Reply;
+use crate::support::loopback;
 
 /// A pair with two instances of `web` on the agent, and one on a node that has no agent, which the
 /// agent's own catalog API has registered.
-async fn populated(group: u8) -> Option<Pair> {
-    let pair = pair(group).await?;
+async fn populated() -> Pair {
+    let pair = pair().await;
     for (id, tags, version) in [
         ("web-1", ["v1", "blue"], "1"),
         ("web-2", ["v2", "blue"], "2"),
@@ -38,7 +39,7 @@ async fn populated(group: u8) -> Option<Pair> {
     assert_eq!((registered.status, registered.text().trim()), (200, "true"));
     pair.counts("web", "passing", 2).await;
     pair.counts("web", "", 3).await;
-    Some(pair)
+    pair
 }
 
 /// Instances of `web` in an answer.
@@ -53,10 +54,9 @@ fn ids(reply: &Reply) -> Vec<String> {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn health_is_the_same_in_all_the_ways_to_ask() {
-    let Some(pair) = populated(84).await else {
-        return;
-    };
+    let pair = populated().await;
     let all: &[&str] = &["web-1", "web-2", "web-3"];
     for (query, expected) in [
         ("", all),
@@ -101,10 +101,9 @@ async fn health_is_the_same_in_all_the_ways_to_ask() {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn the_catalog_is_the_same_in_all_the_ways_to_ask() {
-    let Some(pair) = populated(85).await else {
-        return;
-    };
+    let pair = populated().await;
     for path in [
         "/v1/catalog/nodes",
         "/v1/catalog/nodes?stale",
@@ -132,7 +131,7 @@ async fn the_catalog_is_the_same_in_all_the_ways_to_ask() {
         assert_eq!(pair.agree(path).await.status, 200, "{path}");
     }
     let leader = pair.agent.get("/v1/status/leader").await.json();
-    assert_eq!(leader, "127.0.85.1:8300");
+    assert_eq!(leader, format!("{}:8300", loopback(1)));
     let nodes = pair.agent.get("/v1/catalog/nodes").await.json();
     let nodes = nodes.as_array().unwrap().iter();
     let nodes: Vec<&Value> = nodes.map(|node| &node["Node"]).collect();
@@ -162,11 +161,12 @@ async fn the_catalog_is_the_same_in_all_the_ways_to_ask() {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn names_are_answered_alike() {
-    let Some(pair) = populated(86).await else {
-        return;
-    };
+    let pair = populated().await;
     let instances: &[&str] = &["10.1.0.1", "10.1.0.2", "10.2.0.1"];
+    let [_, second, third, _] = loopback(2).octets();
+    let reverse = format!("2.{third}.{second}.127.in-addr.arpa PTR");
     for (question, expected) in [
         ("web.service.consul A", instances),
         ("web.service.dc1.consul A", instances),
@@ -185,12 +185,12 @@ async fn names_are_answered_alike() {
             "_web._v3.service.consul SRV",
             &["1 1 9090 ext.node.dc1.consul."],
         ),
-        ("c.node.consul A", &["127.0.86.2"]),
+        ("c.node.consul A", &[&loopback(2).to_string()]),
         ("ext.node.dc1.consul A", &["10.2.0.1"]),
-        ("h.node.consul A", &["127.0.86.1"]),
-        ("consul.service.consul A", &["127.0.86.1"]),
+        ("h.node.consul A", &[&loopback(1).to_string()]),
+        ("consul.service.consul A", &[&loopback(1).to_string()]),
         ("1.0.2.10.in-addr.arpa PTR", &["ext.node.dc1.consul."]),
-        ("2.86.0.127.in-addr.arpa PTR", &["c.node.dc1.consul."]),
+        (&reverse, &["c.node.dc1.consul."]),
         ("consul NS", &["h.node.dc1.consul."]),
         ("0a010001.addr.consul A", &["10.1.0.1"]),
         ("none.service.consul A", &[]),
@@ -220,10 +220,9 @@ async fn names_are_answered_alike() {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn coordinates_are_the_same_and_sort_what_is_near() {
-    let Some(pair) = populated(87).await else {
-        return;
-    };
+    let pair = populated().await;
     let none = pair.agent.get("/v1/coordinate/node/none").await;
     assert_eq!(none.status, 404, "{}", none.text());
     // The agent sends its own within half a minute, and the server has one too.

@@ -6,13 +6,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use serde_json::json;
 
 use super::{Pair, pair, within};
+use crate::support::loopback;
 use crate::support::peers::{self, Peer};
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn a_service_has_all_that_was_said_of_it() {
-    let Some(pair) = pair(81).await else {
-        return;
-    };
+    let pair = pair().await;
     pair.register(json!({
         "ID": "web-1", "Name": "web", "Tags": ["v1", "primary"], "Meta": {"version": "1.2"},
         "Address": "10.1.0.1", "Port": 8080, "Weights": {"Passing": 3, "Warning": 2},
@@ -40,9 +40,9 @@ async fn a_service_has_all_that_was_said_of_it() {
     assert_eq!(service["TaggedAddresses"]["wan"], wan);
     let node = &row["Node"];
     assert_eq!(node["Node"], "c");
-    assert_eq!(node["Address"], "127.0.81.2");
+    assert_eq!(node["Address"], loopback(2).to_string());
     assert_eq!(node["Meta"]["rack"], "r1");
-    assert_eq!(node["TaggedAddresses"]["lan_ipv4"], "127.0.81.2");
+    assert_eq!(node["TaggedAddresses"]["lan_ipv4"], loopback(2).to_string());
     let own = pair.agent.get("/v1/agent/self").await.json();
     assert_eq!(node["ID"], own["Config"]["NodeID"]);
     let checks = row["Checks"].as_array().unwrap();
@@ -75,10 +75,9 @@ async fn a_service_has_all_that_was_said_of_it() {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn the_states_of_a_ttl_check_reach_the_names() {
-    let Some(pair) = pair(82).await else {
-        return;
-    };
+    let pair = pair().await;
     pair.register(json!({
         "ID": "web-1", "Name": "web", "Tags": ["v1"], "Address": "10.1.0.1", "Port": 8080,
         "Weights": {"Passing": 3, "Warning": 2}, "Check": {"CheckID": "beat", "TTL": "1h"}
@@ -96,7 +95,8 @@ async fn the_states_of_a_ttl_check_reach_the_names() {
     pair.resolves("v1.web.service.consul A", &["10.1.0.1"])
         .await;
     pair.resolves("v2.web.service.consul A", &[]).await;
-    pair.resolves("c.node.consul A", &["127.0.82.2"]).await;
+    pair.resolves("c.node.consul A", &[&loopback(2).to_string()])
+        .await;
     output(&pair, "beat", "fine").await;
     pair.tell("/v1/agent/check/warn/beat?note=slow").await;
     pair.resolves("web.service.consul SRV", &[&srv(2)]).await;
@@ -121,10 +121,9 @@ async fn output(pair: &Pair, check: &str, expected: &str) {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn the_results_of_an_http_check_reach_the_names() {
-    let Some(pair) = pair(83).await else {
-        return;
-    };
+    let pair = pair().await;
     let healthy = Arc::new(AtomicBool::new(true));
     let says = Arc::clone(&healthy);
     let peer = Peer::http(None, move |_| {

@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
+use herald_testkit::Directory;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use serde_json::json;
 
 use super::{Pair, pair_with, strangers, within};
-use crate::support::directory::Directory;
 
 /// Signs certificates, and keeps them in files.
 struct Authority {
@@ -55,6 +55,7 @@ async fn works(pair: &Pair) {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn an_agent_and_its_server_prove_to_each_other_who_they_are() {
     let authority = Authority::new();
     let [certificate, key] = authority.sign("server.dc1.consul");
@@ -64,9 +65,7 @@ async fn an_agent_and_its_server_prove_to_each_other_who_they_are() {
     let [certificate, key] = authority.sign("c");
     let agent = json!({"cert_file": certificate, "key_file": key, "ca_file": ca,
         "verify_outgoing": true, "verify_server_hostname": true});
-    let Some(pair) = pair_with(103, server, agent).await else {
-        return;
-    };
+    let pair = pair_with(server, agent).await;
     works(&pair).await;
     let tags = pair.agent.get("/v1/agent/members").await.json();
     let mut members = tags.as_array().unwrap().iter();
@@ -75,25 +74,23 @@ async fn an_agent_and_its_server_prove_to_each_other_who_they_are() {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn an_agent_without_a_certificate_may_come_where_none_is_demanded() {
     let authority = Authority::new();
     let [certificate, key] = authority.sign("server.dc1.consul");
     let ca = authority.authority();
     let server = json!({"cert_file": certificate, "key_file": key, "ca_file": ca});
     let agent = json!({"ca_file": ca, "verify_outgoing": true});
-    let Some(pair) = pair_with(104, server, agent).await else {
-        return;
-    };
+    let pair = pair_with(server, agent).await;
     works(&pair).await;
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn agents_of_an_encrypted_pool_take_new_keys_from_their_server() {
     let key = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=";
     let keyed = json!({"encrypt": key});
-    let Some(pair) = pair_with(105, keyed.clone(), keyed).await else {
-        return;
-    };
+    let pair = pair_with(keyed.clone(), keyed).await;
     works(&pair).await;
     let other = "mP9wcGQXNFzUmqQAYyWnGWDFBxSQOgeAgBJHbbmnjgI=";
     for (flag, keys) in [
@@ -118,15 +115,14 @@ async fn agents_of_an_encrypted_pool_take_new_keys_from_their_server() {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn an_agent_in_the_clear_is_refused_where_tls_is_demanded() {
     let authority = Authority::new();
     let [certificate, key] = authority.sign("server.dc1.consul");
     let ca = authority.authority();
     let server = json!({"cert_file": certificate, "key_file": key, "ca_file": ca,
         "verify_incoming": true});
-    let Some(pair) = strangers(106, server, json!({})).await else {
-        return;
-    };
+    let pair = strangers(server, json!({})).await;
     let reply = pair.agent.get("/v1/catalog/nodes").await;
     assert_eq!(reply.status, 500, "{}", reply.text());
     assert!(reply.text().contains("rpc error"), "{}", reply.text());

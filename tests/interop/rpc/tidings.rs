@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use super::{pair, within};
 use crate::interop::agents::HttpAgent;
+use crate::support::loopback;
 
 /// Waits until `agent` lists an event of this name; its payload in Base64.
 async fn hears(agent: &HttpAgent, name: &str) -> Value {
@@ -19,10 +20,9 @@ async fn hears(agent: &HttpAgent, name: &str) -> Value {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn events_go_both_ways() {
-    let Some(pair) = pair(98).await else {
-        return;
-    };
+    let pair = pair().await;
     let fired = pair.agent.run(&["event", "-name=deploy", "now"]).await;
     assert_eq!(fired.code, 0, "{}{}", fired.out, fired.err);
     assert_eq!(hears(&pair.server, "deploy").await, "bm93");
@@ -42,13 +42,12 @@ async fn events_go_both_ways() {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn each_lists_the_other_as_a_member() {
-    let Some(pair) = pair(99).await else {
-        return;
-    };
+    let pair = pair().await;
     let expected = [
-        ["c", "127.0.99.2:8301", "alive", "client"],
-        ["h", "127.0.99.1:8301", "alive", "server"],
+        ["c", &format!("{}:8301", loopback(2)), "alive", "client"],
+        ["h", &format!("{}:8301", loopback(1)), "alive", "server"],
     ];
     for agent in [&pair.agent, &pair.server] {
         let listed = agent.run(&["members"]).await;

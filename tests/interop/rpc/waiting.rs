@@ -27,10 +27,9 @@ async fn index_of(pair: &Pair, path: &str, count: usize) -> u64 {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn a_read_waits_for_its_own_service_only() {
-    let Some(pair) = pair(88).await else {
-        return;
-    };
+    let pair = pair().await;
     register(&pair, "web", "web-1").await;
     let path = "/v1/health/service/web";
     let index = index_of(&pair, path, 1).await;
@@ -54,10 +53,9 @@ async fn a_read_waits_for_its_own_service_only() {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn a_service_that_does_not_exist_can_be_waited_for() {
-    let Some(pair) = pair(89).await else {
-        return;
-    };
+    let pair = pair().await;
     for path in ["/v1/health/service/new", "/v1/catalog/service/new"] {
         let index = index_of(&pair, path, 0).await;
         assert!(index > 0, "{path}");
@@ -71,10 +69,9 @@ async fn a_service_that_does_not_exist_can_be_waited_for() {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn lists_can_be_waited_for_too() {
-    let Some(pair) = pair(90).await else {
-        return;
-    };
+    let pair = pair().await;
     for (number, path) in [
         "/v1/catalog/services",
         "/v1/catalog/node/c",
@@ -110,10 +107,9 @@ async fn lists_can_be_waited_for_too() {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn what_the_agent_keeps_in_its_cache_follows_the_server() {
-    let Some(pair) = pair(91).await else {
-        return;
-    };
+    let pair = pair().await;
     register(&pair, "web", "web-1").await;
     pair.counts("web", "", 1).await;
     let path = "/v1/health/service/web?cached";
@@ -132,10 +128,9 @@ async fn what_the_agent_keeps_in_its_cache_follows_the_server() {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn many_reads_wait_at_once_and_others_go_on() {
-    let Some(pair) = pair(92).await else {
-        return;
-    };
+    let pair = pair().await;
     let path = "/v1/health/service/web";
     register(&pair, "web", "web-1").await;
     let index = index_of(&pair, path, 1).await;

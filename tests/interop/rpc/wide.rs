@@ -8,14 +8,13 @@ use serde_json::{Value, json};
 
 use super::{is_control, join, pair, resolves, within};
 use crate::interop::agents::{HttpAgent, Role, sees};
-use crate::interop::process::address;
 use crate::support::http::{self, Reply};
+use crate::support::loopback;
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn answers_larger_than_a_window_come_whole() {
-    let Some(pair) = pair(107).await else {
-        return;
-    };
+    let pair = pair().await;
     // Some 900 kB in all, where a window has 256 KiB.
     let mut registering = tokio::task::JoinSet::new();
     for number in 0..1_000 {
@@ -58,10 +57,9 @@ async fn answers_larger_than_a_window_come_whole() {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn a_connection_outlives_its_pings() {
-    let Some(pair) = pair(108).await else {
-        return;
-    };
+    let pair = pair().await;
     pair.register(json!({"Name": "web", "Port": 80})).await;
     pair.counts("web", "", 1).await;
     // An agent pings every 30 s, and gives up 10 s later.
@@ -84,13 +82,12 @@ async fn a_connection_outlives_its_pings() {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn agents_see_each_other_through_the_server() {
-    let Some(pair) = pair(109).await else {
-        return;
-    };
-    let own = address(109, 3);
+    let pair = pair().await;
+    let own = loopback(3);
     let second = HttpAgent::consul("d", own, Role::Client, json!({}));
-    let second = second.await.expect("the first is of the same make");
+    let second = second.await;
     // It comes through the other agent, and finds the server by itself.
     join(&second, pair.agent.address).await;
     sees(&second, "h", "alive").await;
@@ -102,7 +99,7 @@ async fn agents_see_each_other_through_the_server() {
     }
     for agent in [&pair.server, &pair.agent, &second] {
         resolves(agent, "web.service.consul A", &["10.1.0.1", "10.1.0.2"]).await;
-        resolves(agent, "d.node.consul A", &["127.0.109.3"]).await;
+        resolves(agent, "d.node.consul A", &[&loopback(3).to_string()]).await;
     }
     // One that changes what it has said of a service is believed.
     let body = json!({"ID": "web-2", "Name": "web", "Port": 81, "Tags": ["new"],
@@ -127,10 +124,9 @@ fn without_proxy(reply: &Reply) -> Value {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn a_service_with_a_proxy_is_found_as_any_other() {
-    let Some(pair) = pair(110).await else {
-        return;
-    };
+    let pair = pair().await;
     pair.register(json!({
         "Name": "web", "Port": 80, "Address": "10.1.0.1",
         "Connect": {"SidecarService": {"Port": 21000, "Proxy": {
@@ -174,26 +170,19 @@ async fn a_service_with_a_proxy_is_found_as_any_other() {
 }
 
 #[tokio::test]
+#[ignore = "needs Consul"]
 async fn services_come_along_when_herald_takes_over_from_a_consul_server() {
-    if is_control() {
-        eprintln!("SKIPPED: herald is what takes over");
-        return;
-    }
-    let agent = HttpAgent::consul("c", address(111, 2), Role::Client, json!({}));
-    let Some(agent) = agent.await else {
-        return;
-    };
-    let old = HttpAgent::consul("s", address(111, 1), Role::Server, json!({}));
-    let mut old = old.await.expect("the client is of the same make");
+    let agent = HttpAgent::consul("c", loopback(2), Role::Client, json!({})).await;
+    let mut old = HttpAgent::consul("s", loopback(1), Role::Server, json!({})).await;
     old.leads().await;
     join(&agent, old.address).await;
     let body = json!({"Name": "web", "Port": 80, "Address": "10.1.0.1"});
     let reply = agent.put("/v1/agent/service/register", &body).await;
     assert_eq!(reply.status, 200, "{}", reply.text());
     resolves(&agent, "web.service.consul A", &["10.1.0.1"]).await;
-    old.process.kill();
+    old.process.kill().unwrap();
     sees(&agent, "s", "failed").await;
-    let server = HttpAgent::herald("h", address(111, 4), Role::Server, json!({})).await;
+    let server = HttpAgent::herald("h", loopback(4), Role::Server, json!({})).await;
     join(&server, agent.address).await;
     sees(&agent, "h", "alive").await;
     // That a server has come is a reason to sync.
@@ -201,5 +190,5 @@ async fn services_come_along_when_herald_takes_over_from_a_consul_server() {
         resolves(agent, "web.service.consul A", &["10.1.0.1"]).await;
     }
     let leader = agent.get("/v1/status/leader").await.json();
-    assert_eq!(leader, "127.0.111.4:8300");
+    assert_eq!(leader, format!("{}:8300", loopback(4)));
 }

@@ -1,0 +1,43 @@
+//! Loopback addresses of a test's own, so that its agents can listen on the default ports.
+
+use std::net::Ipv4Addr;
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{SocketAddr, UnixListener};
+use std::sync::Mutex;
+
+/// Returns address `host` of a /24 in 127.0.0.0/8 that no other running test uses.
+///
+/// The /24 belongs to the calling thread, so call this from the test's body, not from a task.
+pub(crate) fn loopback(host: u8) -> Ipv4Addr {
+    thread_local! {
+        static SUBNET: [u8; 2] = next_subnet();
+    }
+    SUBNET.with(|&[second, third]| Ipv4Addr::new(127, second, third, host))
+}
+
+fn next_subnet() -> [u8; 2] {
+    static FREE: Mutex<Vec<[u8; 2]>> = Mutex::new(Vec::new());
+    let mut free = FREE.lock().unwrap();
+    if free.is_empty() {
+        let second = reserve_block();
+        free.extend((1..=254).map(|third| [second, third]));
+    }
+    free.pop().unwrap()
+}
+
+/// Reserves a /16 against other test processes, and returns its second byte.
+fn reserve_block() -> u8 {
+    loop {
+        // At random, since agents of a run that was killed may still hold its addresses.
+        let second = rand::random_range(16..216);
+        let name = SocketAddr::from_abstract_name(format!("herald-test-127.{second}")).unwrap();
+        match UnixListener::bind_addr(&name) {
+            Ok(lock) => {
+                // The kernel releases the name when this process exits.
+                std::mem::forget(lock);
+                return second;
+            }
+            Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::AddrInUse),
+        }
+    }
+}
