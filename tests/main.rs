@@ -38,7 +38,6 @@ mod names;
 mod prometheus;
 mod python;
 mod queries;
-mod real_dns_clients;
 mod recorded;
 mod recursors;
 mod replays;

@@ -25,10 +25,10 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - name: Install the tools that .ci/run expects
+      - uses: mamba-org/setup-micromamba@v2
+      - name: Prepare the container
         run: |
           # The checkout belongs to the runner's user, and the container runs as root.
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           rustup component add clippy rustfmt
-          .ci/install default-jdk-headless golang-go nodejs python3 python3-pip python3-venv
       - run: .ci/run

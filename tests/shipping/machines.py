@@ -1,5 +1,6 @@
 """A clean Debian to boot, and a Docker engine. Both live in the namespaces of `support.isolate`."""
 
+import fcntl
 import os
 import subprocess
 import time
@@ -14,7 +15,12 @@ DOCKER_PACKAGES = "docker.io", "docker-compose", "iptables"
 def debian(*packages):
     """Returns the root of a minimal Debian 12 with systemd, dig and `packages`. The first call downloads it."""
     root = ROOT / "target/peers" / "+".join(["debian", *packages])
-    if not root.exists():
+    root.parent.mkdir(parents=True, exist_ok=True)
+    # Several programs may need the same root at once.
+    with open(root.with_suffix(".lock"), "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if root.exists():
+            return root
         partial = root.with_suffix(".new")
         run("rm", "-rf", "--one-file-system", partial)
         partial.mkdir(parents=True)

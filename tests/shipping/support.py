@@ -1,4 +1,9 @@
-"""Helpers of the programs in this folder, which test a built herald from outside. They need root."""
+"""Helpers of the programs in this folder, which test a built herald from outside. They need root.
+
+  HERALD             the binary under test; default: target/debug/herald
+  HERALD_TIME_SCALE  multiplies the time limits that are set for an optimised binary; default: 1
+  --install          as an argument, makes a program that takes parts install its peers and exit
+"""
 
 import os
 import subprocess
@@ -7,6 +12,8 @@ import time
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
+HERALD = Path(os.environ.get("HERALD", ROOT / "target/debug/herald")).resolve()
+TIME_SCALE = float(os.environ.get("HERALD_TIME_SCALE", 1))
 
 
 def run(*command, **options):
@@ -20,6 +27,17 @@ def run(*command, **options):
 def install(*packages):
     """Installs missing Debian packages."""
     subprocess.run([ROOT / ".ci/install", *packages], check=True)
+
+
+def chosen_parts(known, usage):
+    """Returns the parts that the command line names. Exits with `usage` if one is not `known`."""
+    parts = [argument for argument in sys.argv[1:] if argument != "--install"]
+    return sys.exit(usage) if set(parts) - set(known) else parts
+
+
+def fetch_consul():
+    """Returns the path of Consul 1.8.7. The first call downloads it."""
+    return run(ROOT / ".ci/fetch-consul", ROOT / "target/peers")
 
 
 def eventually(what, probe, seconds=60):
@@ -43,6 +61,8 @@ def isolate(before=lambda: None):
     """
     if os.getpid() != 1:
         before()
+        if "--install" in sys.argv:
+            sys.exit()
         namespaces = ["--net", "--mount-proc", "--pid", "--fork", "--kill-child"]
         os.execvp("unshare", ["unshare", *namespaces, sys.executable, "-u", *sys.argv])
     run("ip", "link", "set", "lo", "up")

@@ -1,0 +1,70 @@
+# The step runner of .ci/run and .ci/full.
+#
+# A gate declares `step NAME SLOTS [NEEDED…]`, defines a function `step_NAME`, and ends with
+# `run_steps "$@"`. Steps start in the order of their declaration, once the steps that they need have
+# ended and enough slots are free. A failed step stops no other. Logs are kept in target/ci/.
+
+SLOTS=4
+steps=()
+declare -A slots=() needs=() wanted=() result=() started=() took=()
+
+step() {
+    steps+=("$1")
+    slots[$1]=$2
+    needs[$1]=${*:3}
+}
+
+want() {
+    [[ -v slots[$1] ]] || { echo "unknown step $1; the steps are: ${steps[*]}" >&2; exit 2; }
+    wanted[$1]=1
+    local needed
+    for needed in ${needs[$1]}; do want "$needed"; done
+}
+
+is_ready() {
+    local needed
+    for needed in ${needs[$1]}; do [[ -v result[$needed] ]] || return 1; done
+}
+
+minutes() { printf '%d:%02d' $(($1 / 60)) $(($1 % 60)); }
+
+run_steps() {
+    local name status ended free=$SLOTS failed=0 logs=target/ci/${0##*/}
+    local -A running=()
+    [[ ${1-} != --list ]] || { printf '%s\n' "${steps[@]}"; return; }
+    for name in "${@:-${steps[@]}}"; do want "$name"; done
+    mkdir -p "$logs"
+    # Steps report their end through a pipe: `wait -n` misses a job that ended before it was called.
+    exec {ended}<> <(:)
+
+    # Job control gives each step a process group, which an interrupted gate can end as a whole.
+    set -m
+    trap 'kill -- "${running[@]/#/-}"; exit 130' INT TERM HUP
+    while ((${#result[@]} < ${#wanted[@]})); do
+        for name in "${steps[@]}"; do
+            if [[ -v wanted[$name] && ! -v started[$name] ]] && ((slots[$name] <= free)) && is_ready "$name"; then
+                (
+                    set +em
+                    (set -e; "step_$name") </dev/null &>"$logs/$name.log" {ended}>&-
+                    echo "$name $?" >&"$ended"
+                ) &
+                running[$name]=$! started[$name]=$SECONDS free=$((free - slots[$name]))
+                echo "=== $name starts at $(minutes $SECONDS)"
+            fi
+        done
+        read -r name status <&"$ended"
+        unset "running[$name]"
+        result[$name]=passed took[$name]=$((SECONDS - started[$name])) free=$((free + slots[$name]))
+        ((status == 0)) || result[$name]=FAILED failed=$((failed + 1))
+        echo "=== $name ${result[$name]} after $(minutes "${took[$name]}")"
+        cat "$logs/$name.log"
+    done
+
+    printf '\n%-16s %6s %6s  %s\n' step start took result
+    for name in "${steps[@]}"; do
+        [[ -v wanted[$name] ]] || continue
+        printf '%-16s %6s %6s  %s\n' "$name" "$(minutes "${started[$name]}")" "$(minutes "${took[$name]}")" "${result[$name]}"
+    done
+    echo "$((${#wanted[@]} - failed)) passed, $failed failed in $(minutes $SECONDS)"
+    ((failed == 0))
+}
