@@ -149,6 +149,7 @@ impl Layer {
             let time = times.get(name).copied().unwrap_or(0);
             self.merge_left(now, name, time, actions);
         }
+        self.renew_join(state.time, times.get(&*self.name).copied());
         for (name, time) in times {
             if is_name(name) && self.members.get(name).is_none() {
                 self.former.note(name, FORMER_MAX);
@@ -190,6 +191,22 @@ impl Layer {
         }
         let effect = self.members.merge_leave(name, time, now);
         self.left(name, effect, actions);
+    }
+
+    /// Announces this node's join again if a peer may hold a later leave of its name. `clock` is the
+    /// peer's clock, and `listed` the status time that it has for this node.
+    ///
+    /// The first join may have been with a node that is new itself, or with this very node, and so
+    /// be dated before a leave that the rest of the pool remembers.
+    fn renew_join(&mut self, clock: LamportTime, listed: Option<LamportTime>) {
+        // A peer does not list a member that it holds as leaving, so only its clock bounds that leave.
+        let latest = listed.unwrap_or(clock.saturating_sub(1));
+        let own = self.members.get(&self.name);
+        let outdated = own.is_some_and(|own| own.status_time < latest);
+        if outdated && self.declared && self.leave == Leave::No {
+            self.heard_of_own_leave(latest);
+            self.declare_join();
+        }
     }
 
     /// Moves the clock past a leave of this node that others know of. A peer that learned of it by

@@ -165,8 +165,8 @@ impl Serf {
         let taken = self.below(now, swim::Input::Exchange { from, remote }, actions);
         self.layer.ignore_old = false;
         taken?;
-        // The others may remember that a node of this name had left. Said once, it goes on with
-        // every push/pull.
+        // The others may remember that a node of this name had left. The join goes on with every
+        // push/pull, and is renewed only where a peer may know of a later leave.
         if join && self.layer.is_unsaid() {
             self.layer.declare_join();
         }

@@ -402,6 +402,39 @@ fn a_node_that_has_left_and_comes_back_is_alive_for_everybody() {
     assert_eq!(network.seen(3), [Some(MemberStatus::Failed); 3]);
 }
 
+/// Node 1 alone, which knows only from a push/pull after its own restart that node 3 has left.
+fn network_that_remembers_a_leave() -> Network {
+    let mut network = Network::of(3);
+    network.give(3, Input::Leave).unwrap();
+    network.pass(Duration::from_secs(15));
+    network.nodes.remove(&address(3));
+    network.start(1);
+    network.exchange(address(1), address(2), true);
+    network.nodes.remove(&address(2));
+    network
+}
+
+#[test]
+fn a_returning_node_is_alive_although_its_first_join_was_with_itself() {
+    let mut network = network_that_remembers_a_leave();
+    network.start(3);
+    network.exchange(address(3), address(3), true);
+    network.exchange(address(3), address(1), true);
+    network.pass(Duration::from_secs(5));
+    assert_eq!(network.seen(3), [Some(MemberStatus::Alive)]);
+}
+
+#[test]
+fn a_returning_node_is_alive_although_another_new_node_brings_it_into_the_pool() {
+    let mut network = network_that_remembers_a_leave();
+    network.start(3);
+    network.start(4);
+    network.exchange(address(3), address(4), true);
+    network.exchange(address(4), address(1), true);
+    network.pass(Duration::from_secs(120));
+    assert_eq!(network.seen(3), [Some(MemberStatus::Alive); 2]);
+}
+
 #[test]
 fn a_node_that_dies_fails_and_is_forgotten_in_the_end() {
     let mut network = Network::of(5);
