@@ -36,10 +36,12 @@ async fn one_of_five_that_dies_has_failed_for_the_others() {
     victim.kill().await;
     for node in &others {
         node.sees("a", Failed).await;
-        assert_eq!(node.alive(), ["b", "c", "d", "e"]);
-        let suspicions = "herald_gossip_suspicions_total{pool=\"lan\"}";
-        eventually(async || node.figure(suspicions) >= 1.0).await;
+        // On a busy machine, a live member may be suspected until it refutes that.
+        eventually(async || node.alive() == ["b", "c", "d", "e"]).await;
     }
+    // Only the member that declares the death must have suspected it: the others may just be told.
+    let suspicions = "herald_gossip_suspicions_total{pool=\"lan\"}";
+    eventually(async || others.iter().any(|node| node.figure(suspicions) >= 1.0)).await;
     for node in others {
         node.kill().await;
     }
