@@ -30,6 +30,14 @@ WATCH = """(wanted) => {
   });
 }"""
 
+# Goes to a route, and returns whether it is another one.
+NAVIGATE = """(route) => {
+  const before = location.hash;
+  document.activeElement.blur();
+  location.hash = route;
+  return location.hash !== before;
+}"""
+
 
 def fetch(*packages):
     """Installs the browser and its drivers, while there is a network."""
@@ -86,6 +94,8 @@ def tabs(work, url, count):
         while True:
             answer = json.loads(bytes(iter(lambda: answers.read(1)[0], 0)))
             if answer.get("id") == request["id"]:
+                # An evaluation fails while its tab navigates; `eventually` repeats after an assertion.
+                assert "result" in answer, answer
                 return answer["result"]
 
     def text(target, session):
@@ -108,7 +118,9 @@ def visit(page, route, text):
     """Goes to a route of the open console, and waits until all of it is there, with `text` in it."""
     from playwright.sync_api import expect
 
-    page.evaluate("(route) => { location.hash = route; }", f"#/dc1/{route}")
+    # The page before may have `text` too. The console focuses the title once it has drawn the new one.
+    if page.evaluate(NAVIGATE, f"#/dc1/{route}"):
+        expect(page.locator("h1")).to_be_focused()
     expect(page.locator("main")).to_contain_text(text)
     expect(page.locator("main")).not_to_contain_text("Loading…")
 

@@ -6,7 +6,7 @@ import re
 import subprocess
 from urllib.request import Request, urlopen
 
-from support import eventually
+from support import TIME_SCALE, eventually
 
 SERVERS = {"s1": "127.0.0.11", "s2": "127.0.0.12", "s3": "127.0.0.13"}
 CLIENTS = {"app-01": "127.0.0.21", "db-07": "127.0.0.27"}
@@ -37,7 +37,8 @@ class Agent:
     def __init__(self, binary, work, name, address, *flags):
         self.name, self.url = name, f"http://{address}:8500"
         own = f"-node={name}", f"-bind={address}", f"-client={address}", f"-data-dir={work / name}"
-        quick = "-hcl=performance { raft_multiplier = 1 }", "-retry-interval=1s"
+        # An election shows on every page, so a debug binary on a busy machine gets longer timeouts.
+        quick = f"-hcl=performance {{ raft_multiplier = {1 if TIME_SCALE == 1 else 3} }}", "-retry-interval=1s"
         with open(work / f"{name}.log", "w") as log:
             self.process = subprocess.Popen([binary, "agent", "-ui", *own, *quick, *flags], stdout=log, stderr=log)
 
