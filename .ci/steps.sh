@@ -60,6 +60,12 @@ run_steps() {
         cat "$logs/$name.log"
     done
 
+    # The end of the output is what people read, and often all that a CI service shows.
+    for name in "${steps[@]}"; do
+        [[ ${result[$name]-} == FAILED ]] || continue
+        printf '\n=== the end of %s\n' "$logs/$name.log"
+        tail -n 40 "$logs/$name.log"
+    done
     printf '\n%-16s %6s %6s  %s\n' step start took result
     for name in "${steps[@]}"; do
         [[ -v wanted[$name] ]] || continue
