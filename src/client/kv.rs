@@ -187,11 +187,13 @@ impl KvClient {
     }
 
     fn path(&self, key: &str, parameters: impl IntoIterator<Item = String>) -> String {
-        // Agents answer a read with a redirect where two slashes meet.
-        let path = format!("/v1/kv/{}", key.split('/').map(encode).join("/"));
-        let path = path.chars().dedup_by(|a, b| (*a, *b) == ('/', '/'));
+        // An agent would normalise such segments in a path, which then names another key.
+        let mut segments = key.strip_suffix('/').unwrap_or(key).split('/');
+        let is_plain = !segments.any(|segment| matches!(segment, "" | "." | ".."));
+        let separator = if is_plain { "/" } else { "%2F" };
+        let path = format!("/v1/kv/{}", key.split('/').map(encode).join(separator));
         let parameters = self.parameters.iter().cloned().chain(parameters);
-        with_query(&path.collect::<String>(), &parameters.collect_vec())
+        with_query(&path, &parameters.collect_vec())
     }
 }
 

@@ -279,8 +279,12 @@ fn redirect(method: &Method, uri: &Uri) -> Option<Response<Body>> {
     }
     let mut target = match clean(path) {
         _ if Some(path) == KEYS.strip_suffix('/') => KEYS.to_owned(),
-        // Many clients repeat a redirected write as a GET, and lose it. The API cleans the key.
-        Cow::Owned(_) if path.starts_with(KEYS) && !method.is_safe() => return None,
+        // A client that follows the redirect would overwrite another key, or lose its write in a GET.
+        Cow::Owned(_) if path.starts_with(KEYS) && !method.is_safe() => {
+            let text = "Invalid key: its path has an empty segment, . or ..; to use such a key, \
+                        write its slashes as %2F";
+            return Some(ApiError::bad_request(text).into_response());
+        }
         Cow::Owned(target) => target,
         Cow::Borrowed(_) => return None,
     };

@@ -37,16 +37,12 @@ impl ApiBody for TxnBody {
 
 fn read_operations(octets: &[u8]) -> Result<TxnBody, Problem> {
     let node = document::json::parse_body(octets)?;
-    let value = match &node.value {
-        // Go writes an empty transaction in several ways.
-        Value::Object(entries) if entries.is_empty() => node.value,
-        _ => Value::Object(vec![Entry {
-            key: "Ops".to_owned(),
-            place: node.place.clone(),
-            node,
-            replaces: None,
-        }]),
-    };
+    let value = Value::Object(vec![Entry {
+        key: "Ops".to_owned(),
+        place: node.place.clone(),
+        node,
+        replaces: None,
+    }]);
     let body = Node {
         value,
         ..Node::default()

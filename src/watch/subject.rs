@@ -67,8 +67,8 @@ impl Selection {
         };
         let catalog = |path: &str, last: &str| Resource::Catalog(format!("{path}{}", encode(last)));
         let resource = match (kind, &self.service, self.state.as_deref()) {
-            ("key", ..) => Resource::Key(needed("key", &self.key)?),
-            ("keyprefix", ..) => Resource::Prefix(needed("prefix", &self.prefix)?),
+            ("key", ..) => Resource::Key(relative(&needed("key", &self.key)?)),
+            ("keyprefix", ..) => Resource::Prefix(relative(&needed("prefix", &self.prefix)?)),
             ("services" | "nodes", ..) => catalog("/v1/catalog/", kind),
             ("service", name, _) => catalog("/v1/health/service/", &needed("service", name)?),
             ("checks", Some(_), Some(_)) => {
@@ -185,6 +185,11 @@ impl Subject {
         let index = index.and_then(|value| value.to_str().ok()?.parse().ok());
         Ok((index.ok_or(ReadError::Index)?, content.get().to_owned()))
     }
+}
+
+/// Removes the slash that people put before a key, as `herald kv` does.
+fn relative(key: &str) -> String {
+    key.strip_prefix('/').unwrap_or(key).to_owned()
 }
 
 /// A key as handlers get it: its fields have another order than in the API, and `Session` is always there.

@@ -56,7 +56,7 @@ async fn get_shows_values_names_and_details() {
     let agent = filled().await;
     for (arguments, out) in [
         ("get a/b", "hello\n"),
-        ("get /a//b -stale", "hello\n"),
+        ("get /a/b -stale", "hello\n"),
         ("get a/c/d", "\n"),
         ("get -base64 a/b", "aGVsbG8=\n"),
         ("get -recurse", "a/b:hello\na/c/d:\nz:-5\n"),
@@ -202,6 +202,20 @@ async fn an_export_is_imported_as_it_was_or_below_a_prefix() {
     let text = "Imported: p/a/b\nImported: p/a/c/d\n";
     succeeds(&agent, &format!("{import} -prefix=p/"), text).await;
     succeeds(&agent, "get p/a/b", "hello\n").await;
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn keys_with_empty_segments_survive_an_import() {
+    let agent = TestAgent::start().await;
+    let import = r#"import [{"key":"/a/b"},{"key":"a//b"},{"key":"a/b"}]"#;
+    for prefix in ["", " -prefix=p"] {
+        assert_eq!(ask(&agent, &format!("kv {import}{prefix}")).await.code, 0);
+    }
+    ask(&agent, "kv put a//b own").await;
+    succeeds(&agent, "get a//b", "own\n").await;
+    let all = "/a/b:\na//b:own\na/b:\np//a/b:\np/a//b:\np/a/b:\n";
+    succeeds(&agent, "get -recurse", all).await;
     agent.stop().await;
 }
 

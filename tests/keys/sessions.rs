@@ -171,7 +171,7 @@ async fn a_lock_delay_begins_when_a_check_ends_the_holder_and_maintenance_ends_n
     send(at, "PUT agent/service/deregister/web", "").await;
     let freed = send(at, &format!("GET kv/k?index={}", held.index()), "").await;
     assert_eq!(freed.json()[0]["Session"], Value::Null);
-    let refused = send(at, &format!("PUT kv//k?acquire={next}"), "").await;
+    let refused = send(at, &format!("PUT kv/k?acquire={next}"), "").await;
     assert_eq!(refused.json(), false);
     assert!(
         refused

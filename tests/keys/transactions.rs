@@ -24,7 +24,7 @@ async fn operations_see_each_other_and_share_one_index() {
     let at = parts.address;
     let service = on_service("cas", &json!({"ID": "s", "Service": "web"}));
     let keys = [
-        ("set", "/a//1"),
+        ("set", "a/1"),
         ("get-or-empty", "b"),
         ("check-not-exists", "b"),
         ("get-tree", "a/"),
@@ -114,7 +114,7 @@ async fn a_transaction_has_bounds() {
     let reads = json!(vec![on_key("get", "k"); 128]).to_string();
     for (body, expected) in [
         ("[]", "200"),
-        ("{}", "200"),
+        ("{}", "400 Failed to parse body"),
         ("null", "200"),
         (&sets(128), "200"),
         (&value(524_288), "200"),

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{said, send};
+use super::{on_key, said, send, transact};
 use crate::support::agent::TestAgent;
 use crate::support::eventually;
 use crate::support::http::get;
@@ -79,14 +79,25 @@ async fn a_write_with_a_condition_happens_only_if_it_holds() {
 }
 
 #[tokio::test]
-async fn a_write_to_an_unclean_path_is_not_lost() {
+async fn keys_with_empty_or_dot_segments_stay_apart() {
     let parts = Parts::start().await;
     let at = parts.address;
-    assert_eq!(said(at, "PUT kv//a/./b//c", "1").await, "200 true");
-    assert_eq!(said(at, "GET kv/?keys", "").await, r#"200 ["a/b/c"]"#);
-    assert_eq!(send(at, "GET kv//a/b/c", "").await.status, 301);
-    assert_eq!(said(at, "DELETE kv/a//b/c", "").await, "200 true");
-    assert_eq!(said(at, "GET kv/?keys", "").await, "200 []");
+    let keys = ["/a/b", "a/./b", "a//b", "a/b", "a/b/.", "a/c/../b"];
+    let line = |method: &str, key: &str| format!("{method} kv/{}?raw", key.replace('/', "%2F"));
+    for key in keys {
+        assert_eq!(said(at, &line("PUT", key), key).await, "200 true");
+    }
+    assert_eq!(send(at, "GET kv/?keys", "").await.json(), json!(keys));
+    for key in keys {
+        assert_eq!(send(at, &line("GET", key), "").await.text(), key);
+    }
+    assert_eq!(said(at, "GET kv/a%2F%2F?keys", "").await, r#"200 ["a//b"]"#);
+
+    let set = transact(at, &[on_key("set", "a//b"), on_key("delete", "/a/b")]).await;
+    assert_eq!(set.json()["Results"][0]["KV"]["Key"], "a//b");
+    assert_eq!(said(at, "DELETE kv/a%2F%2F?recurse", "").await, "200 true");
+    assert_eq!(said(at, "GET kv/a/b?raw", "").await, "200 a/b");
+    assert_eq!(send(at, "GET kv/a//b", "").await.status, 301);
 }
 
 #[tokio::test]
@@ -103,8 +114,11 @@ async fn a_bad_write_is_refused_and_changes_nothing() {
         ("PUT kv/", "400 Missing key name"),
         ("DELETE kv/", "400 Missing key name"),
         ("DELETE kv/?recurse=false", "400 Missing key name"),
-        ("DELETE kv//?recurse", "400 Invalid prefix"),
-        ("DELETE kv/app//?recurse", "400 Invalid prefix"),
+        ("DELETE kv//?recurse", "400 Invalid key: its path"),
+        ("DELETE kv/app//?recurse", "400 Invalid key: its path"),
+        ("PUT kv/a//b", "400 Invalid key: its path"),
+        ("PUT kv//a", "400 Invalid key: its path"),
+        ("PUT kv/a/%2e%2e/b", "400 Invalid key: its path"),
         (
             "DELETE kv/k?recurse&cas=1",
             "400 Conflicting flags: cas=1&recurse=",

@@ -1,11 +1,11 @@
 //! `herald kv export` and `herald kv import`: keys as a JSON list, and back.
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 use serde_json::ser::{PrettyFormatter, Serializer};
 
-use super::shared::{READ_FAILED, Store, decode, key_argument, load, print_line, validate_key};
+use super::shared::{READ_FAILED, Store, decode, key_argument, load, print_line};
 use crate::cli::{Exit, block_on, flags};
 use crate::client::kv::Condition;
 
@@ -74,9 +74,9 @@ impl ImportOptions {
                 .with_context(|| format!("Error base 64 decoding value for key {key}"))?;
             let key = match self.prefix.trim_matches('/') {
                 "" => key,
-                prefix => format!("{prefix}/{}", key.trim_start_matches('/')),
+                prefix => format!("{prefix}/{key}"),
             };
-            validate_key(&key).with_context(|| failed(&key))?;
+            ensure!(!key.is_empty(), "{}: Missing key name", failed(&key));
             writes.push((key, value, flags));
         }
         let client = self.store.client()?;

@@ -1,6 +1,6 @@
 //! `KVS`: keys, their values and their locks.
 
-pub(super) mod key;
+mod key;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -84,19 +84,16 @@ impl<'a> KeyRecord<'a> {
 
     /// Validates the operation that `verb` makes of this record.
     pub(super) fn operation(&self, verb: Verb) -> Result<Operation, MethodError> {
-        let key = match verb {
-            Verb::GetTree => Ok(key::clean(&self.key)),
-            Verb::DeleteTree => key::tree(&self.key),
-            _ => key::key(&self.key),
-        };
-        let key = key.map_err(MethodError::invalid)?.into();
+        if !matches!(verb, Verb::GetTree | Verb::DeleteTree) {
+            key::validate(&self.key).map_err(MethodError::invalid)?;
+        }
         if matches!(verb, Verb::Lock | Verb::Unlock) && self.session.is_empty() {
             return Err(MethodError::invalid("missing session"));
         }
         let value = verb.sets().then(|| Arc::from(&*self.value.0));
         Ok(Operation {
             verb,
-            key,
+            key: (*self.key).into(),
             value: value.unwrap_or_default(),
             flags: self.flags,
             index: Index(self.modify_index),
@@ -209,8 +206,8 @@ impl Read for Get {
     type Row<'a> = KeyRecord<'a>;
 
     fn new(request: &KeyRequest<'_>) -> Result<Self, MethodError> {
-        let key = key::key(&request.key).map_err(MethodError::invalid)?;
-        Ok(Self(key.into()))
+        key::validate(&request.key).map_err(MethodError::invalid)?;
+        Ok(Self(request.key.to_string()))
     }
 
     fn rights(&self) -> Vec<Right<'_>> {
@@ -246,7 +243,7 @@ impl Read for List {
     type Row<'a> = KeyRecord<'a>;
 
     fn new(request: &KeyRequest<'_>) -> Result<Self, MethodError> {
-        Ok(Self(key::clean(&request.key).into()))
+        Ok(Self(request.key.to_string()))
     }
 
     fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
@@ -282,7 +279,7 @@ impl Read for ListKeys {
 
     fn new(request: &NamesRequest<'_>) -> Result<Self, MethodError> {
         Ok(Self {
-            prefix: key::clean(&request.prefix).into(),
+            prefix: request.prefix.to_string(),
             separator: request.separator.to_string(),
         })
     }

@@ -10,7 +10,7 @@ pub(crate) use self::record::{
     ApplyRequest, RenewReply, ServiceCheck, SessionRecord, SessionRequest,
 };
 pub(super) use self::timers::start;
-use super::kv::{KeyRequest, key};
+use super::kv::KeyRequest;
 use crate::api::config::SESSION_TTL_MAX;
 use crate::api::method::{Read, Row, Write};
 use crate::api::server::{ReadMeta, Server};
@@ -182,7 +182,7 @@ impl Write for TimeLeft {
     type Reply = Encoded;
 
     fn new(request: KeyRequest<'_>) -> Result<Self, MethodError> {
-        Ok(Self(key::clean(&request.key).into()))
+        Ok(Self(request.key.to_string()))
     }
 
     fn request(&self) -> Vec<u8> {
@@ -233,10 +233,7 @@ impl Api {
             self.other_servers()
                 .is_none_or(|it| !it.asks_consul())
                 .then_some(())?;
-            let reply = self
-                .write(context, TimeLeft(key::clean(key).into()))
-                .await
-                .ok()?;
+            let reply = self.write(context, TimeLeft(key.into())).await.ok()?;
             let Map::<u64>(left) = reply.decode().ok()?;
             let tenths = |nanoseconds: u64| nanoseconds.div_ceil(100_000_000).max(1);
             let rounded = |(name, left): (Text<'_>, _)| {
