@@ -28,7 +28,7 @@ const ALLOWED: [(&str, &[&str]); 32] = [
     ("raft", &["store", "rpc"]),
     ("api", &["store", "filter", "gossip", "raft", "rpc"]),
     ("local", &["store", "health", "api"]),
-    ("events", &["filter", "gossip", "local"]),
+    ("events", &["gossip", "local"]),
     ("watch", &["health"]),
     ("exec", &["events"]),
     ("leader", &["store", "gossip", "raft"]),
@@ -74,7 +74,7 @@ const OPEN: [&str; 13] = [
 ];
 
 /// Where each framework may be named: modules, or paths below one.
-const HOMES: [(&str, &[&str]); 25] = [
+const HOMES: [(&str, &[&str]); 27] = [
     ("aes_gcm", &["gossip"]),
     ("anyhow", &["cli", "main"]),
     ("axum", &["http"]),
@@ -103,7 +103,9 @@ const HOMES: [(&str, &[&str]); 25] = [
             "cli",
         ],
     ),
-    ("regex", &["cli", "config", "filter", "gossip"]),
+    ("regex", &["cli"]),
+    ("regex_automata", &["types"]),
+    ("regex_syntax", &["types"]),
     ("ring", &["raft", "tls"]),
     ("rustls", &["health", "tls"]),
     ("rustls_native_certs", &["tls"]),

@@ -35,6 +35,7 @@ mod keys;
 mod local_disk;
 mod members;
 mod names;
+mod patterns;
 mod prometheus;
 mod python;
 mod queries;

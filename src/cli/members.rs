@@ -44,7 +44,8 @@ pub(super) struct Member {
 
 pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let options: Options = flags::parse("members", arguments)?;
-    let wanted = regex::Regex::new(&options.status).context("Failed to compile status regexp")?;
+    let wanted =
+        crate::types::Pattern::new(&options.status).context("Failed to compile status regexp")?;
     let client = options.connection.client()?;
     let mut path = format!("/v1/agent/members?segment={}", encode(&options.segment));
     if options.wan {

@@ -256,8 +256,8 @@ mod tests {
             let text = refusal("a", b"", filters);
             assert!(text.starts_with(&expected), "{text}");
         }
-        let huge = "(a{1000}){1000}";
-        assert!(refusal("a", b"", [huge, "", ""]).contains("octets"));
+        let huge = r"\pL{1000}";
+        assert!(refusal("a", b"", [huge, "", ""]).contains("bytes"));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Filters that select the agents for an event.
 
-use crate::filter::{Pattern, PatternError};
 use crate::types::Service;
+use crate::types::{Pattern, PatternError};
 
 /// A filter is no regular expression, or too large a one; nothing was sent or kept.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

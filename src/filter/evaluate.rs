@@ -2,9 +2,9 @@
 //! that each condition suits its field.
 
 use super::field::{Part, Row, SelectorTarget};
-use super::pattern::Pattern;
 use super::row::Value;
 use super::syntax::Expression;
+use crate::types::Pattern;
 
 /// An expression whose conditions are tied to fields.
 pub(super) type Test = Expression<Box<Condition>>;

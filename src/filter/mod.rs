@@ -25,7 +25,6 @@ mod evaluate;
 mod field;
 mod lexer;
 mod parser;
-mod pattern;
 mod resolve;
 mod row;
 mod syntax;
@@ -35,9 +34,9 @@ mod tests;
 
 use self::evaluate::Test;
 use self::lexer::SyntaxError;
+use crate::types::PatternError;
 
 pub use self::field::{Row, RowKind};
-pub use self::pattern::{Pattern, PatternError};
 pub use self::row::{CatalogRow, CheckRow, HealthRow, NodeRow, ServiceRow, check_row};
 
 /// Longest filter, in octets.
@@ -48,8 +47,6 @@ pub const NESTING_MAX: usize = 64;
 pub const CONDITIONS_MAX: usize = 256;
 /// Most regular expressions in one filter.
 pub const EXPRESSIONS_MAX: usize = 16;
-/// Most memory for one compiled regular expression, in octets.
-pub const EXPRESSION_OCTETS_MAX: usize = 256 * 1024;
 
 /// Why a text is no filter; nothing was changed, and the same text fails again. The texts are those
 /// of the reference, which clients show.
@@ -99,8 +96,8 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// Reads `text` as a filter of rows of this kind. Regular expressions have the syntax of RE2
-    /// and match anywhere; their classes (`\d`, `\w`) include letters and digits beyond ASCII.
+    /// Reads `text` as a filter of rows of this kind. Regular expressions have Go's syntax
+    /// and match anywhere.
     ///
     /// # Errors
     /// [`FilterError`], also for an empty text: a request without a filter must not parse one.

@@ -4,9 +4,9 @@ use std::num::IntErrorKind;
 
 use super::evaluate::{Comparison, Condition, Test};
 use super::field::{Kind, RowKind, SelectorTarget};
-use super::pattern::Pattern;
 use super::syntax::{self, Expression, Operator};
 use super::{EXPRESSIONS_MAX, Filter, FilterError};
+use crate::types::Pattern;
 
 /// Checks each condition against the field that it selects.
 ///

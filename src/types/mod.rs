@@ -20,6 +20,7 @@ mod meta;
 mod name;
 mod network;
 mod node;
+mod pattern;
 mod rest;
 mod service;
 mod short;
@@ -41,6 +42,7 @@ pub use name::{
 };
 pub use network::{Network, NetworkError};
 pub use node::{Node, NodeId, NodeIdError};
+pub use pattern::{Pattern, PatternError};
 pub use rest::Rest;
 pub use service::{
     SERVERS_SERVICE, Service, TaggedAddress, TaggedAddresses, Weights, WeightsError,

@@ -5,9 +5,9 @@
 use std::cmp::Ordering;
 
 use nix::net::if_::InterfaceFlags;
-use regex::Regex;
 
 use super::interfaces::{Interface, networks_of, parse_network};
+use crate::types::Pattern;
 
 /// Longest template, in octets.
 const OCTETS_MAX: usize = 4_096;
@@ -315,8 +315,8 @@ fn flag(name: &str) -> Result<fn(&Interface) -> bool, String> {
     })
 }
 
-fn expression(pattern: &str) -> Result<Regex, String> {
-    Regex::new(pattern).map_err(|_| format!("{pattern:?} is not a regular expression"))
+fn expression(pattern: &str) -> Result<Pattern, String> {
+    Pattern::new(pattern).map_err(|_| format!("{pattern:?} is not a regular expression"))
 }
 
 /// Sorts by several keys, the first counting most; `-` before one turns it round.

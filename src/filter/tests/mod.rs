@@ -569,9 +569,9 @@ mod errors {
             found.len() > expected.len() && !found.contains('\n'),
             "{found}"
         );
-        let found = error("Node.Node matches `(\\w{100}){100}`");
+        let found = error("Node.Node matches `\\pL{1000}`");
         assert!(
-            found.ends_with("compiled it takes more than 262144 octets"),
+            found.ends_with("compiled it takes more than 2097152 bytes"),
             "{found}"
         );
     }

@@ -4,14 +4,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use regex::RegexBuilder;
-
 use super::clock::Clock;
 use super::message::MessageError;
 use super::{LamportTime, QueryId, Tags};
 use crate::gossip::actions::Time;
 use crate::gossip::swim::Name;
 use crate::msgpack::{Reader, Writer, read_map};
+use crate::types::Pattern;
 
 /// Points in time whose queries are remembered; what is older is dropped unread.
 const SLOTS: u64 = 512;
@@ -94,9 +93,7 @@ fn matches(filter: &[u8], own: &str, tags: &Tags) -> Result<bool, MessageError> 
             }
             let value = tags.get(tag).map_or("", String::as_str);
             // Matching takes time linear in the value, and what is built is bounded.
-            let expression = RegexBuilder::new(expression)
-                .size_limit(COMPILED_OCTETS_MAX)
-                .build()
+            let expression = Pattern::with_limit(expression, COMPILED_OCTETS_MAX)
                 .map_err(|_| MessageError::Field("expression of a filter"))?;
             Ok(expression.is_match(value))
         }

@@ -5,7 +5,7 @@ use std::sync::Mutex;
 
 use super::definition::{PreparedQuery, ServiceQuery};
 use crate::api::wire::Text;
-use crate::filter::{Pattern, PatternError};
+use crate::types::{Pattern, PatternError};
 
 /// The only type of template.
 const PREFIX_MATCH: &str = "name_prefix_match";

@@ -187,7 +187,7 @@ fn filters_choose_who_answers_but_the_query_is_passed_on() {
 
 #[test]
 fn an_expression_that_would_take_too_much_matches_nobody() {
-    let expression = "(?:\\w{100}){100}";
+    let expression = "\\pL{100}";
     let mut filter = vec![1];
     let mut writer = crate::msgpack::Writer::old(&mut filter);
     writer.map(2);

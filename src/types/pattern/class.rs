@@ -1,0 +1,65 @@
+//! The sets of characters that have a name in Go's regular expressions.
+
+use regex_syntax::hir::{Class, ClassUnicode, ClassUnicodeRange, HirKind};
+
+/// Gives the characters from `first` to `last`. Surrogates may be named, but occur in no text.
+pub(super) fn range(first: u32, last: u32) -> ClassUnicode {
+    let first = char::from_u32(first).unwrap_or('\u{e000}');
+    let last = char::from_u32(last).unwrap_or('\u{d7ff}');
+    ClassUnicode::new((first <= last).then(|| ClassUnicodeRange::new(first, last)))
+}
+
+/// Gives the set of `\d`, `\s` or `\w`, which have only ASCII characters.
+pub(super) fn perl(letter: char) -> Option<ClassUnicode> {
+    match letter {
+        'd' => posix("digit"),
+        // Unlike `[:space:]`, it lacks the vertical tab.
+        's' => Some(ascii(|byte| byte.is_ascii_whitespace())),
+        'w' => posix("word"),
+        _ => None,
+    }
+}
+
+/// Gives the set of `[:name:]`.
+pub(super) fn posix(name: &str) -> Option<ClassUnicode> {
+    Some(ascii(match name {
+        "alnum" => |byte| byte.is_ascii_alphanumeric(),
+        "alpha" => |byte| byte.is_ascii_alphabetic(),
+        "ascii" => |_| true,
+        "blank" => |byte| matches!(byte, b' ' | b'\t'),
+        "cntrl" => |byte| byte.is_ascii_control(),
+        "digit" => |byte| byte.is_ascii_digit(),
+        "graph" => |byte| byte.is_ascii_graphic(),
+        "lower" => |byte| byte.is_ascii_lowercase(),
+        "print" => |byte| matches!(byte, b' '..=b'~'),
+        "punct" => |byte| byte.is_ascii_punctuation(),
+        "space" => |byte| matches!(byte, b' ' | b'\t'..=b'\r'),
+        "upper" => |byte| byte.is_ascii_uppercase(),
+        "word" => |byte| byte.is_ascii_alphanumeric() || byte == b'_',
+        "xdigit" => |byte| byte.is_ascii_hexdigit(),
+        _ => return None,
+    }))
+}
+
+/// Gives the set of `\p{name}`: a general category or a script. Names are matched loosely, as since Go 1.25.
+pub(super) fn unicode(name: &str) -> Option<ClassUnicode> {
+    let is_name = |it: char| it.is_ascii_alphabetic() || "_- ".contains(it);
+    if !name.chars().all(is_name) {
+        return None;
+    }
+    let parsed = |property| regex_syntax::parse(&format!(r"\p{{{property}={name}}}")).ok();
+    match parsed("gc").or_else(|| parsed("sc"))?.into_kind() {
+        HirKind::Class(Class::Unicode(class)) => Some(class),
+        // A set of one character, such as `Zl`, has become that character.
+        HirKind::Literal(literal) => {
+            let only = str::from_utf8(&literal.0).ok()?.chars().next()?;
+            Some(range(only.into(), only.into()))
+        }
+        _ => None,
+    }
+}
+
+fn ascii(contains: fn(u8) -> bool) -> ClassUnicode {
+    let members = (0..128).filter(|byte| contains(*byte)).map(char::from);
+    ClassUnicode::new(members.map(|it| ClassUnicodeRange::new(it, it)))
+}

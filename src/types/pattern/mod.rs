@@ -1,0 +1,84 @@
+//! Regular expressions with the syntax and meaning of Go's `regexp`, which is what Consul's users write.
+//!
+//! The `regex` crate reads another dialect: there `\w` covers Unicode, `[a&&b]` is an intersection and
+//! `[\w-.]` an error. So `parser` reads the expression, and only the matching is left to that crate's engine.
+//!
+//! Source: <https://pkg.go.dev/regexp/syntax>.
+
+mod class;
+mod parser;
+#[cfg(test)]
+mod tests;
+
+use regex_automata::meta::Regex;
+
+/// Most memory of one compiled expression, in bytes. `.{1000}` and `\pL{1,63}` fit.
+const MAX_COMPILED_BYTES: usize = 2 << 20;
+/// Deepest nesting of groups and repetitions. The engine's compiler recurses over them.
+const MAX_DEPTH: usize = 64;
+
+/// A compiled regular expression. It matches anywhere, in time linear in the length of the text.
+#[derive(Clone, Debug)]
+pub struct Pattern {
+    regex: Regex,
+    /// Not the engine's count, which leaves out the group of `(a){0}`.
+    group_count: usize,
+}
+
+/// The text is not a regular expression, or exceeds a limit. Nothing changed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PatternError {
+    /// Go refuses it too. Holds the reason, and the text from the offending place on.
+    #[error("error parsing regexp: {0}: `{1}`")]
+    Syntax(&'static str, String),
+    /// Groups or repetitions nest too deeply.
+    #[error("error parsing regexp: it nests more than {MAX_DEPTH} deep")]
+    TooDeep,
+    /// It needs too much memory.
+    #[error("compiled it takes more than {0} bytes")]
+    TooLarge(usize),
+}
+
+impl Pattern {
+    /// Compiles `expression` into at most 2 MiB.
+    ///
+    /// # Errors
+    /// [`PatternError`].
+    pub fn new(expression: &str) -> Result<Self, PatternError> {
+        Self::with_limit(expression, MAX_COMPILED_BYTES)
+    }
+
+    /// Compiles `expression` into at most `max_bytes`.
+    ///
+    /// # Errors
+    /// [`PatternError`].
+    pub fn with_limit(expression: &str, max_bytes: usize) -> Result<Self, PatternError> {
+        let (hir, group_count) = parser::parse(expression, max_bytes)?;
+        let config = Regex::config().nfa_size_limit(Some(max_bytes));
+        let built = Regex::builder().configure(config).build_from_hir(&hir);
+        // The syntax is valid by now, so only a limit can fail.
+        let regex = built.map_err(|_| PatternError::TooLarge(max_bytes))?;
+        Ok(Self { regex, group_count })
+    }
+
+    /// Whether some part of `text` matches.
+    pub fn is_match(&self, text: &str) -> bool {
+        self.regex.is_match(text)
+    }
+
+    /// Counts its groups, without the whole match.
+    pub fn group_count(&self) -> usize {
+        self.group_count
+    }
+
+    /// Lists the first match in `text` and its groups; none without a match. An unused group is empty.
+    pub fn groups<'t>(&self, text: &'t str) -> Vec<&'t str> {
+        let mut captures = self.regex.create_captures();
+        self.regex.captures(text, &mut captures);
+        if !captures.is_match() {
+            return Vec::new();
+        }
+        let group = |index| captures.get_group(index).map_or("", |span| &text[span]);
+        (0..=self.group_count).map(group).collect()
+    }
+}

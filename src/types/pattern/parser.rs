@@ -1,0 +1,429 @@
+//! Parses Go's syntax of regular expressions into the tree that the engine compiles.
+
+use regex_syntax::hir::{Capture, Class, ClassUnicode, Dot, Hir, Look, Repetition};
+
+use super::{MAX_DEPTH, PatternError, class};
+
+/// Largest count of a repetition, and largest product of nested ones, as in Go.
+const MAX_REPEATS: u32 = 1_000;
+/// Characters of the expression that an error quotes.
+const QUOTED_CHARS: usize = 24;
+
+const BAD_ESCAPE: &str = "invalid escape sequence";
+const BAD_RANGE: &str = "invalid character class range";
+
+type Result<T> = std::result::Result<T, PatternError>;
+
+/// Parses `expression`, whose character classes may take `max_bytes`. Also counts its groups.
+pub(super) fn parse(expression: &str, max_bytes: usize) -> Result<(Hir, usize)> {
+    let mut parser = Parser {
+        rest: expression,
+        token: expression,
+        flags: 0,
+        groups: 0,
+        class_bytes: 0,
+        max_bytes,
+    };
+    let node = parser.alternation(0)?;
+    if !parser.rest.is_empty() {
+        return parser.fail("unexpected )");
+    }
+    Ok((node.hir, parser.groups as usize))
+}
+
+/// The flags of `(?imsU)`, each with the bit of its position here.
+const FLAG_LETTERS: &str = "imsU";
+const IGNORE_CASE: u8 = 1;
+const MULTI_LINE: u8 = 2;
+const DOT_ALL: u8 = 4;
+const UNGREEDY: u8 = 8;
+
+struct Parser<'a> {
+    rest: &'a str,
+    /// The text from the start of the current token on, for errors.
+    token: &'a str,
+    flags: u8,
+    groups: u32,
+    class_bytes: usize,
+    max_bytes: usize,
+}
+
+/// A subexpression, with what the limits need to know of it.
+struct Node {
+    hir: Hir,
+    depth: usize,
+    /// Largest product of the counts of nested repetitions.
+    repeats: u32,
+}
+
+impl Node {
+    fn leaf(hir: Hir) -> Self {
+        let (depth, repeats) = (0, 1);
+        Self {
+            hir,
+            depth,
+            repeats,
+        }
+    }
+
+    fn join(nodes: Vec<Self>, combine: fn(Vec<Hir>) -> Hir) -> Self {
+        Self {
+            depth: nodes.iter().map(|it| it.depth).max().unwrap_or(0),
+            repeats: nodes.iter().map(|it| it.repeats).max().unwrap_or(1),
+            hir: combine(nodes.into_iter().map(|it| it.hir).collect()),
+        }
+    }
+
+    fn wrap(self, wrap: impl FnOnce(Box<Hir>) -> Hir) -> Result<Self> {
+        if self.depth >= MAX_DEPTH {
+            return Err(PatternError::TooDeep);
+        }
+        Ok(Self {
+            hir: wrap(Box::new(self.hir)),
+            depth: self.depth + 1,
+            repeats: self.repeats,
+        })
+    }
+}
+
+impl<'a> Parser<'a> {
+    /// Parses up to a closing parenthesis or the end, inside `depth` groups.
+    fn alternation(&mut self, depth: usize) -> Result<Node> {
+        if depth > MAX_DEPTH {
+            return Err(PatternError::TooDeep);
+        }
+        let mut branches = vec![self.sequence(depth)?];
+        while self.eat("|") {
+            branches.push(self.sequence(depth)?);
+        }
+        Ok(Node::join(branches, Hir::alternation))
+    }
+
+    fn sequence(&mut self, depth: usize) -> Result<Node> {
+        let (mut nodes, mut follows_repetition) = (Vec::new(), false);
+        loop {
+            self.token = self.rest;
+            if self.rest.is_empty() || self.rest.starts_with(['|', ')']) {
+                return Ok(Node::join(nodes, Hir::concat));
+            }
+            let counts = self.counts();
+            if let Some(counts) = counts {
+                if follows_repetition {
+                    return self.fail("invalid nested repetition operator");
+                }
+                let Some(operand) = nodes.pop() else {
+                    return self.fail("missing argument to repetition operator");
+                };
+                nodes.push(self.repeat(operand, counts)?);
+            } else if self.eat("(") {
+                nodes.extend(self.group(depth)?);
+            } else if self.eat(r"\Q") {
+                let (quoted, rest) = self.rest.split_once(r"\E").unwrap_or((self.rest, ""));
+                self.rest = rest;
+                // One node each, since a repetition applies to the last character alone.
+                for literal in quoted.chars() {
+                    nodes.push(Node::leaf(self.literal(literal.into())?));
+                }
+            } else {
+                nodes.push(Node::leaf(self.atom()?));
+            }
+            follows_repetition = counts.is_some();
+        }
+    }
+
+    /// Takes a repetition operator. A brace that begins none is a literal, and stays.
+    fn counts(&mut self) -> Option<(u32, Option<u32>)> {
+        for (operator, counts) in [("*", (0, None)), ("+", (1, None)), ("?", (0, Some(1)))] {
+            if self.eat(operator) {
+                return Some(counts);
+            }
+        }
+        let (min, rest) = number(self.rest.strip_prefix('{')?)?;
+        let (max, rest) = match rest.strip_prefix(',') {
+            None => (Some(min), rest),
+            Some(rest) => number(rest).map_or((None, rest), |(max, rest)| (Some(max), rest)),
+        };
+        self.rest = rest.strip_prefix('}')?;
+        Some((min, max))
+    }
+
+    fn repeat(&mut self, operand: Node, (min, max): (u32, Option<u32>)) -> Result<Node> {
+        let repeats = match max {
+            Some(0) => 1,
+            _ => operand.repeats.saturating_mul(max.unwrap_or(min).max(1)),
+        };
+        if repeats > MAX_REPEATS || max.is_some_and(|max| max < min) {
+            return self.fail("invalid repeat count");
+        }
+        let greedy = self.eat("?") == self.has(UNGREEDY);
+        let node = Node { repeats, ..operand };
+        node.wrap(|sub| {
+            Hir::repetition(Repetition {
+                min,
+                max,
+                greedy,
+                sub,
+            })
+        })
+    }
+
+    /// Parses what follows an opening parenthesis. `(?i)` gives no node, but changes the flags.
+    fn group(&mut self, depth: usize) -> Result<Option<Node>> {
+        let (outer_flags, opening) = (self.flags, self.token);
+        let mut captures = true;
+        if self.eat("?P<") || self.eat("?<") {
+            // Nothing refers to a group by its name.
+            let is_word = |it: char| it.is_ascii_alphanumeric() || it == '_';
+            match self.rest.split_once('>') {
+                Some((name, rest)) if !name.is_empty() && name.chars().all(is_word) => {
+                    self.rest = rest;
+                }
+                _ => return self.fail("invalid named capture"),
+            }
+        } else if self.eat("?") {
+            if self.change_flags()? == ')' {
+                return Ok(None);
+            }
+            captures = false;
+        }
+        self.groups += u32::from(captures);
+        let index = self.groups;
+        let inner = self.alternation(depth + 1)?;
+        (self.flags, self.token) = (outer_flags, opening);
+        if !self.eat(")") {
+            return self.fail("missing closing )");
+        }
+        let wrapped = inner.wrap(|sub| {
+            if captures {
+                Hir::capture(Capture {
+                    index,
+                    name: None,
+                    sub,
+                })
+            } else {
+                *sub
+            }
+        });
+        wrapped.map(Some)
+    }
+
+    /// Applies flags such as `i-s`, and returns the `:` or `)` that ends them.
+    fn change_flags(&mut self) -> Result<char> {
+        let (mut clears, mut needs_flag) = (false, false);
+        while let Some(next) = self.next() {
+            match (next, FLAG_LETTERS.find(next)) {
+                (_, Some(bit)) if clears => {
+                    (self.flags, needs_flag) = (self.flags & !(1 << bit), false);
+                }
+                (_, Some(bit)) => self.flags |= 1 << bit,
+                ('-', _) if !clears => (clears, needs_flag) = (true, true),
+                (':' | ')', _) if !needs_flag => return Ok(next),
+                _ => break,
+            }
+        }
+        self.fail("invalid or unsupported Perl syntax")
+    }
+
+    /// Parses an assertion, or something that matches one character.
+    fn atom(&mut self) -> Result<Hir> {
+        let by_line = self.has(MULTI_LINE);
+        for (text, look) in [
+            ("^", if by_line { Look::StartLF } else { Look::Start }),
+            ("$", if by_line { Look::EndLF } else { Look::End }),
+            (r"\A", Look::Start),
+            (r"\z", Look::End),
+            (r"\b", Look::WordAscii),
+            (r"\B", Look::WordAsciiNegate),
+        ] {
+            if self.eat(text) {
+                return Ok(Hir::look(look));
+            }
+        }
+        if self.eat(".") {
+            let all = self.has(DOT_ALL);
+            return Ok(Hir::dot(if all {
+                Dot::AnyChar
+            } else {
+                Dot::AnyCharExceptLF
+            }));
+        }
+        let class = if self.eat("[") {
+            self.bracketed_class()?
+        } else if let Some(class) = self.escaped_class()? {
+            class
+        } else {
+            let literal = self.character()?;
+            return self.literal(literal);
+        };
+        self.finish_class(class)
+    }
+
+    fn literal(&mut self, code: u32) -> Result<Hir> {
+        self.finish_class(self.adjusted(class::range(code, code), false))
+    }
+
+    /// Counts a class against the limit: `\pL` is three bytes of text, and thousands of memory.
+    fn finish_class(&mut self, class: ClassUnicode) -> Result<Hir> {
+        self.class_bytes += size_of::<Hir>() + size_of_val(class.ranges());
+        if self.class_bytes > self.max_bytes {
+            return Err(PatternError::TooLarge(self.max_bytes));
+        }
+        Ok(Hir::class(Class::Unicode(class)))
+    }
+
+    /// Parses what follows an opening bracket.
+    fn bracketed_class(&mut self) -> Result<ClassUnicode> {
+        let (negated, mut class) = (self.eat("^"), ClassUnicode::empty());
+        // The first item may be `]` itself.
+        loop {
+            class.union(&self.class_item()?);
+            if self.eat("]") {
+                break;
+            }
+        }
+        if negated {
+            class.negate();
+        }
+        Ok(class)
+    }
+
+    fn class_item(&mut self) -> Result<ClassUnicode> {
+        let named = self.rest.strip_prefix("[:");
+        if let Some((name, rest)) = named.and_then(|it| it.split_once(":]")) {
+            self.rest = rest;
+            return self.named_class(name, false, class::posix);
+        }
+        if let Some(class) = self.escaped_class()? {
+            return Ok(class);
+        }
+        let first = self.character()?;
+        // Anywhere else, `-` is a literal.
+        let is_range = !self.rest.starts_with("-]") && self.eat("-");
+        let last = if is_range { self.character()? } else { first };
+        if last < first {
+            return self.fail(BAD_RANGE);
+        }
+        Ok(self.adjusted(class::range(first, last), false))
+    }
+
+    /// Takes `\d`, `\pL`, `\p{Greek}` or the like. An upper-case letter negates.
+    fn escaped_class(&mut self) -> Result<Option<ClassUnicode>> {
+        let escaped = self.rest.strip_prefix('\\');
+        let Some(letter) = escaped.and_then(|it| it.chars().next()) else {
+            return Ok(None);
+        };
+        let negated = letter.is_ascii_uppercase();
+        if let Some(class) = class::perl(letter.to_ascii_lowercase()) {
+            self.rest = &self.rest[2..];
+            return Ok(Some(self.adjusted(class, negated)));
+        }
+        if !(self.eat(r"\p") || self.eat(r"\P")) {
+            return Ok(None);
+        }
+        let split = if self.eat("{") {
+            self.rest.split_once('}')
+        } else {
+            self.rest.split_at_checked(1)
+        };
+        let Some((name, rest)) = split else {
+            return self.fail(BAD_RANGE);
+        };
+        self.rest = rest;
+        self.named_class(name, negated, class::unicode).map(Some)
+    }
+
+    fn named_class(
+        &self,
+        name: &str,
+        negated: bool,
+        find: fn(&str) -> Option<ClassUnicode>,
+    ) -> Result<ClassUnicode> {
+        let plain = name.strip_prefix('^');
+        match find(plain.unwrap_or(name)) {
+            Some(class) => Ok(self.adjusted(class, negated != plain.is_some())),
+            None => self.fail(BAD_RANGE),
+        }
+    }
+
+    /// Folds case before it negates, so that `(?i)\P{Lu}` matches no letter in either case.
+    fn adjusted(&self, mut class: ClassUnicode, negated: bool) -> ClassUnicode {
+        if self.has(IGNORE_CASE) {
+            class.case_fold_simple();
+        }
+        if negated {
+            class.negate();
+        }
+        class
+    }
+
+    /// Takes one character, which may be escaped, and returns its code point.
+    fn character(&mut self) -> Result<u32> {
+        match self.next() {
+            // Outside a class, the end was seen before.
+            None => return self.fail("missing closing ]"),
+            Some('\\') => {}
+            Some(plain) => return Ok(plain.into()),
+        }
+        // `\1` alone would be a back reference.
+        let octal = self.rest.bytes().take(3);
+        let digits = octal.take_while(|it| matches!(it, b'0'..=b'7')).count();
+        if digits > 1 || self.rest.starts_with('0') {
+            return self.code_point(self.rest.split_at_checked(digits), 8);
+        }
+        if self.eat("x{") {
+            return self.code_point(self.rest.split_once('}'), 16);
+        }
+        match self.next() {
+            None => self.fail("trailing backslash at end of expression"),
+            Some('x') => self.code_point(self.rest.split_at_checked(2), 16),
+            Some('a') => Ok(0x07),
+            Some('t') => Ok(0x09),
+            Some('n') => Ok(0x0a),
+            Some('v') => Ok(0x0b),
+            Some('f') => Ok(0x0c),
+            Some('r') => Ok(0x0d),
+            Some(sign) if sign.is_ascii() && !sign.is_ascii_alphanumeric() => Ok(sign.into()),
+            Some(_) => self.fail(BAD_ESCAPE),
+        }
+    }
+
+    /// Reads the digits of an escape, and goes on with the text that follows them.
+    fn code_point(&mut self, digits_and_rest: Option<(&str, &'a str)>, radix: u32) -> Result<u32> {
+        let (digits, rest) = digits_and_rest.unwrap_or_default();
+        self.rest = rest;
+        match u32::from_str_radix(digits, radix) {
+            Ok(code) if code <= u32::from(char::MAX) && !digits.starts_with('+') => Ok(code),
+            _ => self.fail(BAD_ESCAPE),
+        }
+    }
+
+    fn has(&self, flag: u8) -> bool {
+        self.flags & flag != 0
+    }
+
+    fn next(&mut self) -> Option<char> {
+        let mut chars = self.rest.chars();
+        let next = chars.next();
+        self.rest = chars.as_str();
+        next
+    }
+
+    fn eat(&mut self, prefix: &str) -> bool {
+        let rest = self.rest.strip_prefix(prefix);
+        self.rest = rest.unwrap_or(self.rest);
+        rest.is_some()
+    }
+
+    fn fail<T>(&self, reason: &'static str) -> Result<T> {
+        let quoted = self.token.chars().take(QUOTED_CHARS);
+        Err(PatternError::Syntax(reason, quoted.collect()))
+    }
+}
+
+/// Reads a decimal number without leading zeros from the start of `text`. One that is too large saturates.
+fn number(text: &str) -> Option<(u32, &str)> {
+    let length = text.bytes().take_while(u8::is_ascii_digit).count();
+    let (digits, rest) = text.split_at(length);
+    let is_valid = length == 1 || (length > 1 && !digits.starts_with('0'));
+    is_valid.then(|| (digits.parse().unwrap_or(u32::MAX), rest))
+}

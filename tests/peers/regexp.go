@@ -1,0 +1,34 @@
+// Matches expressions against texts with Go's regexp, for tests/patterns.rs.
+//
+// Reads the JSON file {"Expressions": […], "Texts": […]} that its argument names. Prints for each
+// expression null if it is invalid, and else for each text the first match with its groups.
+package main
+
+import (
+	"encoding/json"
+	"log"
+	"os"
+	"regexp"
+)
+
+func main() {
+	var input struct{ Expressions, Texts []string }
+	content, err := os.ReadFile(os.Args[1])
+	if err == nil {
+		err = json.Unmarshal(content, &input)
+	}
+	if err != nil {
+		log.Fatal(err)
+	}
+	results := make([][][]string, len(input.Expressions))
+	for i, expression := range input.Expressions {
+		if compiled, err := regexp.Compile(expression); err == nil {
+			for _, text := range input.Texts {
+				results[i] = append(results[i], append([]string{}, compiled.FindStringSubmatch(text)...))
+			}
+		}
+	}
+	if err := json.NewEncoder(os.Stdout).Encode(results); err != nil {
+		log.Fatal(err)
+	}
+}
