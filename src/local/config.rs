@@ -43,6 +43,9 @@ keys! {
         /// Longest delay until the catalog learns a new output of a check whose status is the same.
         check_update_interval: Duration = Duration::from_secs(300)
             => key("check_update_interval").reloads().shown_as("CheckUpdateInterval", time),
+        /// Time for which a drain holds against a new registration of the instance with the same
+        /// address and port. The drain then ends when this time is over.
+        drain_hold_time: Duration = Duration::from_secs(30) => key("drain_hold_time").reloads(),
         /// Lets checks start programs, also checks that are registered over HTTP.
         enable_script_checks: bool => key("enable_script_checks").reloads(),
         /// Lets only the checks in this agent's own files start programs.

@@ -4,6 +4,7 @@ use serde_json::json;
 
 use super::ask;
 use crate::support::agent::TestAgent;
+use crate::support::eventually;
 use crate::support::http::put;
 
 const DRAINED: &str = "Drained service: web/1 (1 of 1 servers confirm)\n";
@@ -31,7 +32,7 @@ async fn is_answered(agent: &TestAgent) -> bool {
 }
 
 #[tokio::test]
-async fn a_drain_lasts_until_it_is_undone_or_the_instance_is_registered_again() {
+async fn a_drain_lasts_until_it_is_undone_or_another_instance_takes_the_id() {
     let agent = start().await;
     for _twice in 0..2 {
         ask(&agent, "services drain web/1").await.is(0, DRAINED, "");
@@ -50,7 +51,33 @@ async fn a_drain_lasts_until_it_is_undone_or_the_instance_is_registered_again() 
         .await
         .is(0, DRAINED, "");
     register(&agent).await;
+    assert!(!is_answered(&agent).await);
+    let moved = json!({"Name": "web", "ID": "web/1", "Port": 81});
+    agent.register(moved).await;
     assert!(is_answered(&agent).await);
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn an_instance_that_registers_again_returns_after_the_hold() {
+    let agent = TestAgent::with(r#"{"drain_hold_time": "500ms"}"#).await;
+    register(&agent).await;
+    let drain = "/v1/agent/service/drain/web/1?enable=true";
+    assert_eq!(put(agent.http_address(), drain, "").await.status, 200);
+    register(&agent).await;
+    eventually(async || is_answered(&agent).await).await;
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn a_registration_that_replaces_checks_leaves_a_maintenance() {
+    let agent = start().await;
+    ask(&agent, "maint -enable -service web/1").await;
+    let path = "/v1/agent/service/register?replace-existing-checks";
+    agent
+        .put(path, json!({"Name": "web", "ID": "web/1", "Port": 80}))
+        .await;
+    assert!(!is_answered(&agent).await);
     agent.stop().await;
 }
 

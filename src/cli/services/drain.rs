@@ -17,8 +17,9 @@ const UNCONFIRMED: u8 = 2;
 
 /// Takes an instance of this agent out of the answers, and returns once every living server confirms that.
 ///
-/// Run it before the instance stops. The drain lasts until the instance is registered again over HTTP, or
-/// until -undo. Exits with 2 if a server does not confirm in time; the change then still reaches it later.
+/// Run it before the instance stops. The drain lasts until -undo, or until the instance is registered again
+/// over HTTP; with the same address and port, at least for the agent's `drain_hold_time`.
+/// Exits with 2 if a server does not confirm in time; the change then still reaches it later.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]

@@ -1,17 +1,18 @@
 //! Maintenance: a critical check for as long as a node or a service is not to be found.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use super::Core;
+use super::{Core, Timer};
 use crate::health::Mechanism;
 use crate::local::definition::CheckDefinition;
 use crate::local::error::{MaintenanceError, UnknownService};
 use crate::local::kept::Record;
 use crate::types::{
-    CheckId, NODE_MAINTENANCE, NameError, SERVICE_DRAIN, SERVICE_MAINTENANCE, Service, ServiceId,
-    Status,
+    CheckId, NODE_MAINTENANCE, NameError, SERF_HEALTH, SERVICE_DRAIN, SERVICE_MAINTENANCE, Service,
+    ServiceId, Status, maintained_service,
 };
 
 /// The two ways to keep a service out of the answers. Each has its own check, so neither ends the other.
@@ -19,7 +20,8 @@ use crate::types::{
 pub enum ServiceMaintenance {
     /// Lasts until an operator ends it.
     Manual,
-    /// Also ends when the service is registered again over HTTP.
+    /// Also ends when the service is registered again over HTTP, but not before `drain_hold_time` if
+    /// address and port stay the same.
     Drain,
 }
 
@@ -103,16 +105,34 @@ impl Core {
         match (check, self.state.check(&id).is_some()) {
             (Some(check), false) => {
                 tracing::info!(check = %id, reason = %check.notes, "maintenance begins");
+                self.hold_drain(now, &id);
                 self.put_check(now, id, check, service);
             }
-            (None, true) => {
-                tracing::info!(check = %id, "maintenance ends");
-                self.remove_check(&id);
-                self.mark_check(id);
-            }
             // Enabled again, the first reason stays.
-            (Some(_), true) | (None, false) => {}
+            (Some(_), true) => self.hold_drain(now, &id),
+            (None, true) => self.end_maintenance(id),
+            (None, false) => {}
         }
+    }
+
+    pub(super) fn end_maintenance(&mut self, id: CheckId) {
+        tracing::info!(check = %id, "maintenance ends");
+        self.remove_check(&id);
+        self.mark_check(id);
+    }
+
+    /// Starts the hold anew if the check `id` is a drain.
+    pub(super) fn hold_drain(&mut self, now: Instant, id: &CheckId) {
+        let hold = self.limits.drain_hold_time;
+        if !id.as_str().starts_with(SERVICE_DRAIN) || hold.is_zero() {
+            return;
+        }
+        if self.expiring_drains.remove(id) {
+            // It had already been removed from the disk.
+            self.keeping.check(id);
+        }
+        self.timers
+            .set(&Timer::DrainHold(id.clone()), now.checked_add(hold));
     }
 }
 
@@ -148,4 +168,24 @@ fn check(what: &str, name: &str, reason: &str) -> CheckDefinition {
         status: Some(Status::Critical),
         ..CheckDefinition::new(Mechanism::Maintenance)
     }
+}
+
+/// Whether a service loses its check `id` when it is registered again with `checks`.
+pub(super) fn ends_at_registration(
+    id: &CheckId,
+    checks: &BTreeMap<CheckId, CheckDefinition>,
+    replace_checks: bool,
+) -> bool {
+    // A registrar that replaces checks knows nothing of an operator's maintenance.
+    let is_replaced = replace_checks && !checks.contains_key(id) && !is_own_check(id);
+    id.as_str().starts_with(SERVICE_DRAIN) || is_replaced
+}
+
+/// Whether only herald itself makes checks of this id: they decide the health of a whole node or
+/// service.
+pub(super) fn is_own_check(id: &CheckId) -> bool {
+    let id = id.as_str().to_ascii_lowercase();
+    id == NODE_MAINTENANCE
+        || maintained_service(&id).is_some()
+        || id.eq_ignore_ascii_case(SERF_HEALTH)
 }

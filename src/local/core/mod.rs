@@ -1,6 +1,6 @@
 //! The rules of registration and of the passing of time, without tasks, locks or I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,10 +9,7 @@ use rand::rngs::SmallRng;
 use tokio::time::Instant;
 
 use crate::health::{Input, Machine, Report, Timers};
-use crate::types::{
-    Check, CheckId, NODE_MAINTENANCE, NodeName, SERF_HEALTH, SERVERS_SERVICE, SERVICE_DRAIN,
-    Service, ServiceId, Status, maintained_service,
-};
+use crate::types::{Check, CheckId, NodeName, SERVERS_SERVICE, Service, ServiceId, Status};
 
 mod files;
 mod ids;
@@ -31,6 +28,7 @@ use super::turns::Turns;
 use files::FromFiles;
 use kept::DiskBacklog;
 pub use maintenance::ServiceMaintenance;
+use maintenance::{ends_at_registration, is_own_check};
 use runs::FirstRuns;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,6 +37,8 @@ enum Timer {
     Machine(CheckId),
     /// The catalog is to be told the output that has changed since.
     Output(CheckId),
+    /// This drain no longer holds against registrations.
+    DrainHold(CheckId),
 }
 
 /// Services, checks and their machines.
@@ -58,6 +58,8 @@ pub(super) struct Core {
     generation: u64,
     files: FromFiles,
     keeping: DiskBacklog,
+    /// Drains that end with their hold, since the instance was registered again during it.
+    expiring_drains: BTreeSet<CheckId>,
 }
 
 impl Core {
@@ -78,6 +80,7 @@ impl Core {
             generation: 0,
             files: FromFiles::default(),
             keeping: DiskBacklog::default(),
+            expiring_drains: BTreeSet::new(),
         }
     }
 
@@ -117,8 +120,14 @@ impl Core {
         self.keeping.service(&id);
         let before = self.state.services.insert(id.clone(), Arc::clone(&service));
         lines::registered(before.as_deref(), &service);
+        let is_same_instance =
+            before.is_some_and(|it| it.address == service.address && it.port == service.port);
         for kept in self.state.checks_of(&id) {
-            if ends_at_registration(&kept, &checks, replace_checks) {
+            if is_same_instance && self.timers.contains(&Timer::DrainHold(kept.clone())) {
+                // A registrar that syncs again looks like a program that has restarted. The first
+                // must not end the drain now, and the second never registers again.
+                self.expiring_drains.insert(kept.clone());
+            } else if ends_at_registration(&kept, &checks, replace_checks) {
                 self.remove_check(&kept);
             }
             // Kept ones too: the catalog may have lost the service, and its checks with it.
@@ -228,6 +237,10 @@ impl Core {
             match timer {
                 Timer::Output(id) => self.mark_check(id),
                 Timer::Machine(id) => self.tick_check(now, &id),
+                Timer::DrainHold(id) if self.expiring_drains.contains(&id) => {
+                    self.end_maintenance(id);
+                }
+                Timer::DrainHold(_) => {}
             }
         }
     }
@@ -440,6 +453,8 @@ impl Core {
         self.machines.remove(id);
         self.turns.cancel(id);
         self.timers.set(&Timer::Machine(id.clone()), None);
+        self.timers.set(&Timer::DrainHold(id.clone()), None);
+        self.expiring_drains.remove(id);
     }
 
     /// Sets the timer of a check's machine.
@@ -464,24 +479,6 @@ impl Core {
         self.timers.set(&Timer::Output(id.clone()), None);
         self.pending.check(id);
     }
-}
-
-/// Whether a service loses its check `id` when it is registered again with `checks`.
-fn ends_at_registration(
-    id: &CheckId,
-    checks: &BTreeMap<CheckId, CheckDefinition>,
-    replace_checks: bool,
-) -> bool {
-    id.as_str().starts_with(SERVICE_DRAIN) || (replace_checks && !checks.contains_key(id))
-}
-
-/// Whether only herald itself makes checks of this id: they decide the health of a whole node or
-/// service.
-fn is_own_check(id: &CheckId) -> bool {
-    let id = id.as_str().to_ascii_lowercase();
-    id == NODE_MAINTENANCE
-        || maintained_service(&id).is_some()
-        || id.eq_ignore_ascii_case(SERF_HEALTH)
 }
 
 #[cfg(test)]

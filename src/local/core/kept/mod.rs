@@ -138,6 +138,8 @@ impl Core {
                 return;
             }
         }
+        // Registrars sync again when an agent has restarted.
+        self.hold_drain(now, &id);
         self.put_check(now, id, definition, service.flatten().as_ref());
     }
 
@@ -243,7 +245,8 @@ impl Core {
 
     fn check_record(&self, id: &CheckId) -> Record {
         match self.state.check(id) {
-            Some(local) if !self.files.defines_check(id) => {
+            // After a restart, nothing would end a drain that was about to expire.
+            Some(local) if !self.files.defines_check(id) && !self.expiring_drains.contains(id) => {
                 Record::Check(local.check.id.clone(), Arc::clone(&local.definition))
             }
             _ => Record::NoCheck(id.clone()),

@@ -271,6 +271,44 @@ fn reports_are_only_for_ttl_checks() {
 }
 
 #[test]
+fn a_drain_holds_for_its_time_against_the_same_instance() {
+    let (mut agent, id) = (Fixture::new(), "w1".parse().unwrap());
+    let drain = |agent: &mut Fixture| {
+        let (now, kind) = (agent.now, ServiceMaintenance::Drain);
+        agent
+            .core
+            .service_maintenance(now, &id, kind, Some(""))
+            .unwrap();
+    };
+    let is_drained = |agent: &Fixture| agent.core.state().checks().count() == 1;
+    agent.register("web", &[]);
+    for replace_checks in [false, true] {
+        drain(&mut agent);
+        agent
+            .try_register("web", "w1", &[], replace_checks)
+            .unwrap();
+        agent.pass_time(29);
+        assert!(is_drained(&agent));
+        agent.pass_time(1);
+        assert!(!is_drained(&agent));
+    }
+
+    // A second drain forgets the registration, and outlasts its hold.
+    drain(&mut agent);
+    agent.register("web", &[]);
+    drain(&mut agent);
+    agent.pass_time(300);
+    assert!(is_drained(&agent));
+    agent.register("web", &[]);
+    assert!(!is_drained(&agent));
+
+    drain(&mut agent);
+    agent.restart();
+    agent.register("web", &[]);
+    assert!(is_drained(&agent));
+}
+
+#[test]
 fn maintenance_keeps_its_first_reason_and_ends() {
     let mut agent = Fixture::new();
     agent.register("web", &[]);
