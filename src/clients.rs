@@ -12,6 +12,25 @@ pub struct Clients {
     census: Mutex<Census>,
     all_max: usize,
     of_client_max: Arc<AtomicUsize>,
+    /// The limit of a loopback address, where that is higher.
+    of_loopback_max: AtomicUsize,
+}
+
+/// Most connections of one address. All programs of a machine share its loopback address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClientLimit {
+    /// The limit of an address that is not loopback.
+    pub remote: usize,
+    /// The limit of a loopback address; at least `remote`.
+    pub loopback: usize,
+}
+
+impl ClientLimit {
+    /// Gives all addresses the same limit.
+    pub fn uniform(count: usize) -> Self {
+        let (remote, loopback) = (count, count);
+        Self { remote, loopback }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -43,7 +62,15 @@ impl Clients {
             census: Mutex::default(),
             all_max,
             of_client_max,
+            of_loopback_max: AtomicUsize::new(0),
         })
+    }
+
+    /// Sets the limit of each address from now on. Open connections stay.
+    pub fn set_limit(&self, limit: ClientLimit) {
+        self.of_client_max.store(limit.remote, Ordering::Relaxed);
+        self.of_loopback_max
+            .store(limit.loopback, Ordering::Relaxed);
     }
 
     /// Counts a connection in. An IPv4 address mapped into IPv6 is the IPv4 address.
@@ -57,7 +84,9 @@ impl Clients {
             return Err(Full::All);
         }
         let of_client = census.by_ip.get(&ip).copied().unwrap_or_default();
-        if of_client >= self.of_client_max.load(Ordering::Relaxed) {
+        if of_client >= self.of_client_max.load(Ordering::Relaxed)
+            && !(ip.is_loopback() && of_client < self.of_loopback_max.load(Ordering::Relaxed))
+        {
             return Err(Full::Client);
         }
         census.total += 1;
@@ -102,5 +131,18 @@ mod tests {
         assert_eq!(clients.enter(second).unwrap_err(), Full::All);
         drop(place);
         assert!(clients.enter(second).is_ok());
+    }
+
+    #[test]
+    fn only_loopback_has_the_higher_limit() {
+        let clients = Clients::new(9, Arc::default());
+        clients.set_limit(ClientLimit {
+            remote: 1,
+            loopback: 3,
+        });
+        for (ip, limit) in [("10.0.0.1", 1), ("::1", 3), ("::ffff:127.0.0.1", 3)] {
+            let places = (0..9).map_while(|_| clients.enter(ip.parse().unwrap()).ok());
+            assert_eq!(places.collect::<Vec<_>>().len(), limit, "{ip}");
+        }
     }
 }

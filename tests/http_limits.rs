@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use herald::http::Config;
 
+use crate::support::cluster::{TestCluster, within};
 use crate::support::http::{Connection, get, put};
 use crate::support::parts::{Parts, config};
 
@@ -153,7 +154,9 @@ async fn slow_headers_get_408_and_idle_connections_are_closed() {
 
 #[tokio::test]
 async fn connections_past_the_limits_are_turned_away() {
-    let parts = limited(|config| config.client_connections_max = 2).await;
+    let parts =
+        limited(|config| config.client_connections_max = herald::clients::ClientLimit::uniform(2))
+            .await;
     let mut first = Connection::open(parts.address).await;
     first
         .send(b"GET /v1/status/leader HTTP/1.1\r\nHost: localhost\r\n\r\n")
@@ -177,6 +180,30 @@ async fn connections_past_the_limits_are_turned_away() {
     let mut second = Connection::open(parts.address).await;
     assert_eq!(second.reply().await.unwrap().status, 503);
     assert!(counted(&parts, "Connections"));
+}
+
+#[tokio::test]
+async fn loopback_may_have_more_connections_than_other_addresses() {
+    let parts = Parts::start().await;
+    let mut open = Vec::new();
+    for _ in 0..250 {
+        open.push(Connection::open(parts.address).await);
+    }
+    is_well(&parts).await;
+}
+
+#[tokio::test]
+async fn a_refused_connection_is_logged_with_the_key_of_its_limit() {
+    let limit = "-hcl=limits { http_max_conns_per_client = 1 }";
+    let mut server = TestCluster::empty().prepare("s1", 1, &["-bootstrap", limit]);
+    server.start();
+    within(async || server.get("/v1/agent/self").await.is_ok()).await;
+    let address = (server.ip, 8500).into();
+    let _open = [
+        Connection::open(address).await,
+        Connection::open(address).await,
+    ];
+    within(async || server.log().contains("limits.http_max_conns_per_client")).await;
 }
 
 #[tokio::test]

@@ -60,7 +60,10 @@ pub(super) fn leave_room(config: &mut Config) {
         }
     };
     let http = &mut config.http;
-    bound(&mut http.client_connections_max, http.connections_max);
+    let (limit, all) = (&mut http.client_connections_max, http.connections_max);
+    bound(&mut limit.remote, all);
+    // The default of loopback is high enough to take all places even where they are not few.
+    limit.loopback = limit.loopback.min(limit.remote.max(all - all / 4));
     if let Some(dns::Config { tcp, .. }) = &mut config.dns {
         bound(&mut tcp.client_connections_max, tcp.connections_max);
     }

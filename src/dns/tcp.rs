@@ -31,6 +31,7 @@ use super::question::HEADER_OCTETS;
 use super::slow::{Return, Slow};
 use crate::clients::{Clients, Place};
 use crate::clock;
+use crate::log::OncePerAddress;
 use crate::task::Tasks;
 
 /// Answers are written once they take this much, or when no further query is at hand.
@@ -47,6 +48,7 @@ pub(crate) struct Server<H> {
     desks: Arc<Desks<H>>,
     limits: TcpLimits,
     clients: Arc<Clients>,
+    refusal_log: OncePerAddress,
     slow: Slow,
     counters: Arc<Counters>,
     stopping: CancellationToken,
@@ -102,6 +104,7 @@ impl<H: Handler> Server<H> {
         Arc::new(Self {
             desks,
             clients: Clients::new(limits.connections_max, Arc::new(of_client_max)),
+            refusal_log: OncePerAddress::default(),
             limits,
             slow,
             counters,
@@ -126,6 +129,9 @@ impl<H: Handler> Server<H> {
     fn admit(self: &Arc<Self>, stream: TcpStream, peer: SocketAddr, tasks: &Tasks) {
         let Ok(place) = self.clients.enter(peer.ip()) else {
             self.counters.turned_away.inc();
+            if self.refusal_log.is_due(peer.ip()) {
+                tracing::warn!(client = %peer.ip(), "refused a DNS connection: too many are open");
+            }
             return;
         };
         let connection = Connection {

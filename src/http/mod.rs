@@ -9,14 +9,13 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use crate::activation::Sockets;
 use crate::api::turns::Turns;
 use crate::api::{Api, Resource};
 use crate::client::http::HttpClient;
-use crate::clients::Clients;
+use crate::clients::{ClientLimit, Clients};
 use crate::control::Control;
 use crate::dns::Explainer;
 use crate::document::domain;
@@ -134,10 +133,12 @@ keys! {
         /// Connections in all; past it 503.
         connections_max: usize = CONNECTIONS_MAX,
         /// Most HTTP connections of one client address; one more gets 429. 0 leaves only the limit
-        /// on all connections.
-        client_connections_max: usize = 200
-            => connections("limits.http_max_conns_per_client", CONNECTIONS_MAX)
-                .reloads().shown("HTTPMaxConnsPerClient"),
+        /// on all connections. Default: 200, and 4,096 for a loopback address.
+        client_connections_max: ClientLimit = ClientLimit { remote: 200, loopback: 4_096 }
+            => key_with("limits.http_max_conns_per_client", |field| {
+                let count = field.integer(0..=1_000_000)?;
+                Some(ClientLimit::uniform(if count == 0 { CONNECTIONS_MAX } else { count }))
+            }).reloads().shown_as("HTTPMaxConnsPerClient", |limit| limit.remote.into()),
         /// Any time above zero lets Prometheus read the metrics. The agent keeps them for as long
         /// as it runs, whatever the time.
         prometheus_retention: Duration = Duration::from_secs(24 * 3_600)
@@ -186,7 +187,7 @@ pub enum StartError {
 #[derive(Clone, Debug)]
 pub struct Handle {
     addresses: Vec<SocketAddr>,
-    client_connections_max: Arc<AtomicUsize>,
+    clients: Arc<Clients>,
     client: HttpClient,
 }
 
@@ -202,8 +203,8 @@ impl Handle {
     }
 
     /// Bounds the connections of one client address from now on; those that are open stay.
-    pub fn set_client_connections_max(&self, count: usize) {
-        self.client_connections_max.store(count, Ordering::Relaxed);
+    pub fn set_client_connections_max(&self, limit: ClientLimit) {
+        self.clients.set_limit(limit);
     }
 }
 
@@ -242,13 +243,20 @@ pub async fn start(
         stopping: tasks.stopping(),
     });
     let router = ui::routes(Routes::default(), config.ui, &config.console).finish(GROUPS, app);
-    let client_connections_max = Arc::new(AtomicUsize::new(config.client_connections_max));
-    let clients = Clients::new(config.connections_max, Arc::clone(&client_connections_max));
+    let clients = Clients::new(config.connections_max, Arc::default());
+    clients.set_limit(config.client_connections_max);
     let client = in_process::serve(router.clone(), tasks);
-    server::serve(config, clients, listeners, router, counts, tasks);
+    server::serve(
+        config,
+        Arc::clone(&clients),
+        listeners,
+        router,
+        counts,
+        tasks,
+    );
     Ok(Handle {
         addresses,
-        client_connections_max,
+        clients,
         client,
     })
 }

@@ -25,6 +25,7 @@ use tower::ServiceExt;
 
 use crate::activation::Sockets;
 use crate::clients::{self, Clients, Full};
+use crate::log::OncePerAddress;
 use crate::task::Tasks;
 
 use super::body;
@@ -83,6 +84,7 @@ pub(crate) fn serve(
         refusals: Arc::new(Semaphore::new(
             REFUSALS_MAX.min(config.connections_max / 4).max(1),
         )),
+        refusal_log: OncePerAddress::default(),
         router,
         counts,
         tasks: tasks.clone(),
@@ -103,6 +105,7 @@ struct Server {
     counts: Counts,
     clients: Arc<Clients>,
     refusals: Arc<Semaphore>,
+    refusal_log: OncePerAddress,
     tasks: Tasks,
     stopping: CancellationToken,
 }
@@ -132,22 +135,30 @@ impl Server {
                 // The connection watches for the end itself, so that its answer gets out.
                 self.tasks.spawn_draining(place.run(stream, client));
             }
-            Err(Full::All) => self.refuse(stream, Limit::Connections),
-            Err(Full::Client) => self.refuse(stream, Limit::ClientConnections),
+            Err(Full::All) => self.refuse(stream, client.ip(), Limit::Connections),
+            Err(Full::Client) => self.refuse(stream, client.ip(), Limit::ClientConnections),
         }
     }
 
-    fn refuse(&self, mut stream: TcpStream, limit: Limit) {
+    fn refuse(&self, mut stream: TcpStream, client: IpAddr, limit: Limit) {
         self.counts.limit_hit(limit);
-        let Ok(permit) = Arc::clone(&self.refusals).try_acquire_owned() else {
-            return;
-        };
-        let (status, text) = match limit {
+        let (status, text, cure) = match limit {
             Limit::ClientConnections => (
                 "429 Too Many Requests",
                 "too many connections from this address",
+                "raise limits.http_max_conns_per_client, and ulimit -n if that is low",
             ),
-            _ => ("503 Service Unavailable", "too many connections"),
+            _ => (
+                "503 Service Unavailable",
+                "too many connections",
+                "the limit is lower where ulimit -n is low",
+            ),
+        };
+        if self.refusal_log.is_due(client) {
+            tracing::warn!(%client, "refused an HTTP connection: {text}; {cure}");
+        }
+        let Ok(permit) = Arc::clone(&self.refusals).try_acquire_owned() else {
+            return;
         };
         let answer = format!(
             "HTTP/1.1 {status}\r\nContent-Type: text/plain; charset=utf-8\r\nRetry-After: 1\r\n\

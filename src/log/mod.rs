@@ -15,7 +15,7 @@ use crate::clock::Utc;
 
 pub use file::{FileConfig, FileError, LogFile};
 pub use monitor::{ListenError, Listener, Monitor};
-pub(crate) use rarely::{INTERVAL, OncePerHour, OncePerMinute};
+pub(crate) use rarely::{INTERVAL, OncePerAddress, OncePerHour, OncePerMinute};
 
 /// One event of the log.
 #[derive(Clone, Debug)]

@@ -1,7 +1,13 @@
 //! Keeps the log short where others decide how often something happens.
 
 use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::clock;
 
 /// Time between two lines about one name.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(60);
@@ -42,6 +48,23 @@ impl<const SECONDS: u64> OncePer<SECONDS> {
             self.told.insert(name.to_owned(), now);
         }
         room
+    }
+}
+
+/// Allows one log line a minute for each client address, from any thread.
+#[derive(Debug, smart_default::SmartDefault)]
+pub(crate) struct OncePerAddress {
+    #[default(clock::now())]
+    start: Instant,
+    logged: Mutex<OncePerMinute>,
+}
+
+impl OncePerAddress {
+    /// Whether a line about `address` is due.
+    pub(crate) fn is_due(&self, address: IpAddr) -> bool {
+        let now = clock::now().saturating_duration_since(self.start);
+        let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
+        logged.tells(now, &address.to_canonical().to_string())
     }
 }
 

@@ -155,7 +155,7 @@ fn every_key_reaches_its_part() {
         limits.check_allowed_networks,
         ["169.254.7.0/24".parse().unwrap()]
     );
-    assert_eq!(config.http.client_connections_max, 21);
+    assert_eq!(config.http.client_connections_max.loopback, 21);
     assert_eq!(config.catalog_octets_max, 1_000_000);
     let dns = config.dns.unwrap();
     assert_eq!(

@@ -140,7 +140,12 @@ fn limits(config: &Config) -> String {
         ("time for a body to arrive", time(config.body_deadline), 408),
         (
             "connections of one address",
-            count(config.client_connections_max),
+            count(config.client_connections_max.remote),
+            429,
+        ),
+        (
+            "connections of a loopback address",
+            count(config.client_connections_max.loopback),
             429,
         ),
         ("connections in all", count(config.connections_max), 503),

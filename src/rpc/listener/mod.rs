@@ -11,7 +11,6 @@ use std::time::Duration;
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::broadcast;
-use tokio::time::Instant;
 
 use super::codec::Budget;
 use super::connection::Server;
@@ -21,9 +20,8 @@ use super::serve::Calls;
 use super::shares::Shares;
 use super::{ConnectionHandler, Service, serve, yamux};
 use crate::clients::{Clients, Full};
-use crate::clock;
 use crate::document::keys;
-use crate::log::OncePerMinute;
+use crate::log::OncePerAddress;
 use crate::metrics::{GaugeGuard, Metrics};
 use crate::task::Tasks;
 use crate::tls::Tls;
@@ -211,7 +209,7 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 
 async fn accept(socket: TcpListener, server: Arc<Server>, clients: Arc<Clients>) {
     let mut told = false;
-    let mut refusals = Refusals::default();
+    let refusals = Refusals::default();
     loop {
         match socket.accept().await {
             Ok((connection, peer)) => {
@@ -259,18 +257,13 @@ fn admit(
 
 /// Tells operators whose connections are refused, once a minute for each address: agents that never
 /// get in show nowhere else.
-#[derive(Debug, smart_default::SmartDefault)]
-struct Refusals {
-    #[default(clock::now())]
-    begin: Instant,
-    told: OncePerMinute,
-}
+#[derive(Debug, Default)]
+struct Refusals(OncePerAddress);
 
 impl Refusals {
-    fn tell(&mut self, full: Full, address: IpAddr) {
+    fn tell(&self, full: Full, address: IpAddr) {
         let address = address.to_canonical();
-        let now = clock::now().saturating_duration_since(self.begin);
-        if !self.told.tells(now, &address.to_string()) {
+        if !self.0.is_due(address) {
             return;
         }
         match full {
