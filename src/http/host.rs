@@ -18,6 +18,17 @@ use super::query::cut;
 /// How the site of a page stands to the one that it sends a request to (Fetch Metadata §2.3).
 const SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
+/// Domains that no public name server has: that of RFC 6761 §6.3, and those below which container
+/// runtimes name their host.
+const LOCAL_SUFFIXES: [&str; 6] = [
+    ".localhost",
+    ".containers.internal",
+    ".docker.internal",
+    ".k3d.internal",
+    ".lima.internal",
+    ".minikube.internal",
+];
+
 /// The names under which clients may speak to this agent.
 #[derive(Debug)]
 pub(crate) struct Hosts {
@@ -65,7 +76,7 @@ impl Hosts {
         }
         let name = plain(host);
         name == "localhost"
-            || name.ends_with(".localhost")
+            || LOCAL_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
             || self.allowed.contains(&name)
             || self.machine.has(&name)
     }
@@ -180,6 +191,7 @@ mod tests {
             "evil.example:8500",
             "127.0.0.1.evil.example",
             "localhost.evil.example",
+            "host.docker.internal.evil.example",
             "1.2.3",
             // An instance may be registered with the address 127.0.0.1.
             "evil.service.consul",
@@ -204,6 +216,8 @@ mod tests {
             "localhost",
             "LocalHost.:8500",
             "x.localhost",
+            "host.docker.internal:8500",
+            "host.containers.internal",
             "127.0.0.1:8500",
             "[::1]:8500",
             "10.1.2.3",
