@@ -32,7 +32,11 @@ pub(super) fn ip_list(field: &mut Field<'_>) -> Option<Vec<IpAddr>> {
 /// Reads a list of agents to join.
 pub(super) fn targets(field: &mut Field<'_>) -> Option<Vec<Target>> {
     let wanted = "a name or address with an optional port as a string";
-    Some(field.list(|it| it.parse(wanted, read_targets))?.concat())
+    let lists = field.list(|it| it.parse(wanted, read_targets))?;
+    if !lists.is_empty() && lists.iter().all(Vec::is_empty) {
+        return field.refuse(format!("address template: {NO_ADDRESS}"));
+    }
+    Some(lists.concat())
 }
 
 fn read_targets(text: &str) -> Result<Vec<Target>, String> {
@@ -43,7 +47,7 @@ fn read_targets(text: &str) -> Result<Vec<Target>, String> {
         ));
     }
     let valid = |target: &str| validate_target(target).map(|()| target.to_owned());
-    match expand(text)? {
+    match expand_or_empty(text)? {
         Cow::Borrowed(plain) => Ok(vec![valid(plain)?]),
         Cow::Owned(chosen) => chosen.split_whitespace().map(valid).collect(),
     }
@@ -59,8 +63,20 @@ fn read_ip(text: &str) -> Result<IpAddr, String> {
         .map_err(|_| format!("{text:?} is not an IP address"))
 }
 
-/// `text` with the addresses that its templates choose on this machine.
+const NO_ADDRESS: &str = "no address of this machine fits";
+
+/// `text` with the addresses that its templates choose on this machine. A template may choose none,
+/// as long as some address remains.
 fn expand(text: &str) -> Result<Cow<'_, str>, String> {
+    match expand_or_empty(text)? {
+        Cow::Owned(chosen) if chosen.is_empty() => {
+            Err(format!("address template {text:?}: {NO_ADDRESS}"))
+        }
+        expanded => Ok(expanded),
+    }
+}
+
+fn expand_or_empty(text: &str) -> Result<Cow<'_, str>, String> {
     if text.contains("{{") {
         let expanded = template::expand(text, &interfaces::all())?;
         return Ok(Cow::Owned(expanded.trim().to_owned()));
@@ -104,6 +120,17 @@ fn is_host(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_template_may_choose_nothing_beside_another_address() {
+        let nothing = r#"{{ GetInterfaceIP "no-such-link" }}"#;
+        assert_eq!(
+            expand(&format!("{nothing} 127.0.0.1")).unwrap(),
+            "127.0.0.1"
+        );
+        assert!(expand(nothing).unwrap_err().ends_with(NO_ADDRESS));
+        assert_eq!(read_targets(nothing), Ok(Vec::new()));
+    }
 
     #[test]
     fn targets_are_names_and_addresses_with_or_without_a_port() {

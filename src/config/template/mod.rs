@@ -12,7 +12,7 @@ use crate::types::Pattern;
 /// Longest template, in octets.
 const OCTETS_MAX: usize = 4_096;
 
-/// Replaces every `{{ … }}` in `text` by what it chooses among `interfaces`.
+/// Replaces every `{{ … }}` in `text` by what it chooses among `interfaces`, which may be nothing.
 ///
 /// # Errors
 /// What is wrong, with the part that is.
@@ -64,9 +64,6 @@ fn evaluate(template: &str, interfaces: &[Interface]) -> Result<String, String> 
         None => Err("it is empty".to_owned()),
         Some(PipeValue::Interfaces(_)) => {
             Err("it ends with interfaces: add | attr \"address\"".to_owned())
-        }
-        Some(PipeValue::Text(text)) if text.is_empty() => {
-            Err("no address of this machine fits".to_owned())
         }
         Some(PipeValue::Text(text)) => Ok(text),
     }

@@ -164,10 +164,6 @@ const REFUSED: &[(&str, &str)] = &[
         "it ends with interfaces: add | attr \"address\"",
     ),
     ("{{ }}", "a part between | is empty"),
-    (
-        "{{ GetInterfaceIP \"eth9\" }}",
-        "no address of this machine fits",
-    ),
     ("{{ GetInterfaceIP \"eth0 }}", "has no closing quote"),
     ("{{ GetPrivateIP", "has no closing }}"),
 ];
