@@ -7,6 +7,7 @@ use std::time::Duration;
 use herald::client::http::encode;
 use serde_json::{Value, json};
 
+use crate::support::agent::TestAgent;
 use crate::support::http::{Connection, Reply, get, put};
 use crate::support::parts::{Parts, config};
 
@@ -354,4 +355,22 @@ async fn a_filter_may_be_as_long_as_is_allowed() {
             .text()
             .ends_with("filter has 8193 octets, at most 8192 are allowed")
     );
+}
+
+#[tokio::test]
+async fn members_are_filtered_by_name_status_and_tags() {
+    let agent = TestAgent::start().await;
+    for (filter, count) in [
+        ("Tags.role == consul and Status == 1", 1),
+        ("Name matches `^n\\d$` and dc in Tags", 1),
+        ("Tags.role == node", 0),
+        ("Name != n1", 0),
+    ] {
+        let path = format!("/v1/agent/members?filter={}", encode(filter));
+        let members = get(agent.http_address(), &path).await.json();
+        assert_eq!(members.as_array().unwrap().len(), count, "{filter}");
+    }
+    let unknown = get(agent.http_address(), "/v1/agent/members?filter=Node==a").await;
+    assert_eq!(unknown.status, 400);
+    agent.stop().await;
 }

@@ -112,3 +112,29 @@ async fn what_a_service_says_at_its_agent_is_shown_there_and_in_the_catalog() {
     .await;
     agent.stop().await;
 }
+
+#[tokio::test]
+async fn the_default_among_named_ports_is_the_port_in_the_catalog() {
+    let agent = TestAgent::start().await;
+    let ports = json!([{"Name": "a", "Port": 81}, {"Name": "b", "Port": 82, "Default": true}]);
+    let service = json!({"Service": "web", "Ports": ports});
+    agent
+        .register_in_catalog(json!({"Node": "x", "Address": "10.0.0.1", "Service": service}))
+        .await;
+    assert_eq!(
+        agent.ask("web.service.consul SRV").await.data(),
+        ["1 1 82 x.node.dc1.consul."]
+    );
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn an_agent_says_that_it_has_no_service_mesh() {
+    let agent = TestAgent::start().await;
+    let shown = get(agent.http_address(), "/v1/agent/self").await.json()["DebugConfig"].take();
+    assert_eq!(
+        json!([shown["ConnectEnabled"], shown["GRPCPort"]]),
+        json!([false, -1])
+    );
+    agent.stop().await;
+}

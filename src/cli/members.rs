@@ -26,6 +26,9 @@ pub(super) struct Options {
     /// List only members whose status matches this regular expression.
     #[arg(long, value_name = "expression", default_value = ".*")]
     status: String,
+    /// List only members for which this filter expression holds, such as `Tags.role == consul`.
+    #[arg(long, value_name = "expression")]
+    filter: Option<String>,
     /// List only members of this network segment.
     #[arg(long, value_name = "name", default_value = "_all")]
     segment: String,
@@ -50,6 +53,9 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let mut path = format!("/v1/agent/members?segment={}", encode(&options.segment));
     if options.wan {
         path.push_str("&wan=1");
+    }
+    if let Some(filter) = &options.filter {
+        path = format!("{path}&filter={}", encode(filter));
     }
     // An agent that is in no WAN pool has no list.
     let members: Option<Vec<Member>> =

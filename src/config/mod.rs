@@ -193,6 +193,9 @@ impl Config {
     pub fn shown(&self) -> serde_json::Value {
         // These follow from several keys; each of the others is declared with its key.
         let mut shown = serde_json::json!({
+            // Nomad reads these two to find out whether there is a service mesh.
+            "ConnectEnabled": false,
+            "GRPCPort": -1,
             "DNSAddrs": self.dns_addresses().iter().map(keys::url).collect::<Vec<_>>(),
             "DNSPort": self.dns.as_ref().map_or(-1, |dns| i32::from(dns.port)),
             "VerifyIncomingRPC": self.tls.verify_incoming,

@@ -64,6 +64,7 @@ impl Part {
             Self::Whole => Some(value),
             Self::Key(key) => match value {
                 Value::Meta(meta) => meta.get(key).map(Value::Text),
+                Value::Tags(tags) => tags.get(&**key).map(|text| Value::Text(text)),
                 Value::Addresses(addresses) => addresses.get(key).map(Into::into),
                 _ => None,
             },
@@ -110,6 +111,7 @@ fn contains(value: &Value<'_>, wanted: &str) -> bool {
     match value {
         Value::Texts(texts) => texts.iter().any(|text| **text == *wanted),
         Value::Meta(meta) => meta.get(wanted).is_some(),
+        Value::Tags(tags) => tags.contains_key(wanted),
         Value::Addresses(addresses) => addresses.contains_key(wanted),
         Value::Places(places) => places.contains_key(wanted),
         value => text_of(value).is_some_and(|text| text.contains(wanted)),
@@ -120,6 +122,7 @@ fn is_empty(value: &Value<'_>) -> bool {
     match value {
         Value::Texts(texts) => texts.is_empty(),
         Value::Meta(meta) => meta.is_empty(),
+        Value::Tags(tags) => tags.is_empty(),
         Value::Addresses(addresses) => addresses.is_empty(),
         Value::Places(places) => places.is_empty(),
         Value::List { is_empty } => *is_empty,

@@ -2,7 +2,9 @@
 
 use crate::types::{ShortText, TaggedAddresses};
 
-use super::row::{CatalogRow, CheckRow, HealthRow, NodeRow, ServiceRow, Value, check_row};
+use super::row::{
+    CatalogRow, CheckRow, HealthRow, MemberRow, NodeRow, ServiceRow, Value, check_row,
+};
 use super::syntax::Selector;
 
 /// Stands for the places of a service that has none.
@@ -34,6 +36,8 @@ pub enum Field {
     Check(CheckField),
     /// All checks of the row.
     Checks,
+    /// Of the member of a gossip pool.
+    Member(MemberField),
 }
 
 /// The type of a field, which decides its operators.
@@ -70,6 +74,8 @@ pub enum RowKind {
     Catalog,
     /// `health/service`: an instance with its node and checks.
     Health,
+    /// `agent/members`.
+    Member,
 }
 
 /// Declares the fields of a row: for each its variant, its selector, its [`Kind`] and its value.
@@ -156,6 +162,19 @@ fields!(Check: CheckField of row: CheckRow {
     Type "Type": Text = Value::Text(row.check.check_type.as_str()),
 });
 
+fields!(Member: MemberField of row: MemberRow {
+    Name "Name": Text = Value::Text(&row.0.name),
+    Port "Port": Number = Value::Number(row.0.port.into()),
+    Tags "Tags": Pairs = Value::Tags(&row.0.tags),
+    Status "Status": Number = Value::Number(row.0.status as i64),
+    ProtocolMin "ProtocolMin": Number = Value::Number(row.0.versions[0].into()),
+    ProtocolMax "ProtocolMax": Number = Value::Number(row.0.versions[1].into()),
+    ProtocolCur "ProtocolCur": Number = Value::Number(row.0.versions[2].into()),
+    DelegateMin "DelegateMin": Number = Value::Number(row.0.versions[3].into()),
+    DelegateMax "DelegateMax": Number = Value::Number(row.0.versions[4].into()),
+    DelegateCur "DelegateCur": Number = Value::Number(row.0.versions[5].into()),
+});
+
 impl Row for CatalogRow<'_> {
     const KIND: RowKind = RowKind::Catalog;
 
@@ -207,6 +226,7 @@ impl RowKind {
             (Self::Node | Self::Catalog, Field::Node(_))
             | (Self::Service, Field::Service(_))
             | (Self::Check, Field::Check(_))
+            | (Self::Member, Field::Member(_))
             | (Self::Health, Field::Checks) => name.to_owned(),
             _ => return None,
         })
@@ -240,7 +260,12 @@ impl SelectorTarget {
     /// Looks `selector` up in rows of this kind.
     pub(super) fn find(rows: RowKind, selector: &Selector) -> Option<Self> {
         let checks = [("Checks", Field::Checks, Kind::List)];
-        let columns = [NodeRow::COLUMNS, ServiceRow::COLUMNS, CheckRow::COLUMNS];
+        let columns = [
+            NodeRow::COLUMNS,
+            ServiceRow::COLUMNS,
+            CheckRow::COLUMNS,
+            MemberRow::COLUMNS,
+        ];
         let mut columns = columns.into_iter().flatten().chain(&checks);
         let parts: Vec<&str> = selector.0.iter().map(String::as_str).collect();
         columns.find_map(|&(name, field, kind)| {

@@ -37,7 +37,7 @@ use self::lexer::SyntaxError;
 use crate::types::PatternError;
 
 pub use self::field::{Row, RowKind};
-pub use self::row::{CatalogRow, CheckRow, HealthRow, NodeRow, ServiceRow, check_row};
+pub use self::row::{CatalogRow, CheckRow, HealthRow, MemberRow, NodeRow, ServiceRow, check_row};
 
 /// Longest filter, in octets.
 pub const OCTETS_MAX: usize = 8 * 1024;

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::store::catalog::{Instance, NodeEntry};
-use crate::types::{Address, Check, Datacenter, Meta, Node, Service, ShortText, TaggedAddresses};
+use crate::types::{
+    Address, Check, Datacenter, Member, Meta, Node, Service, ShortText, TaggedAddresses,
+};
 
 /// The value of a field.
 #[derive(Clone, Copy, Debug)]
@@ -22,6 +24,8 @@ pub enum Value<'a> {
     Texts(&'a [Arc<str>]),
     /// Metadata.
     Meta(&'a Meta),
+    /// The gossip tags of a member.
+    Tags(&'a BTreeMap<String, String>),
     /// Addresses by label.
     Addresses(&'a BTreeMap<Box<str>, Address>),
     /// Addresses with ports by label.
@@ -54,6 +58,10 @@ pub struct NodeRow<'a> {
     /// Its datacenter.
     pub datacenter: &'a Datacenter,
 }
+
+/// A member of a gossip pool.
+#[derive(Clone, Copy, Debug)]
+pub struct MemberRow<'a>(pub &'a Member);
 
 /// A service instance by itself.
 #[derive(Clone, Copy, Debug)]

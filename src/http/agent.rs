@@ -14,7 +14,7 @@ use serde::Serialize;
 use crate::api::methods::coordinate::CoordinateRecord;
 use crate::api::wire::AgentService;
 use crate::clock;
-use crate::filter::{CheckRow, Filter, FilterError, RowKind, ServiceRow};
+use crate::filter::{CheckRow, FilterError, RowKind, ServiceRow};
 use crate::gossip::tags;
 use crate::local::{
     ChangeError, KeepError, Mechanism, RegisterError, UnknownCheck, UnknownService,
@@ -23,6 +23,7 @@ use crate::metrics::GaugeGuard;
 use crate::types::{Coordinate, RequestContext};
 
 use super::agent_body::{CheckBody, ServiceBody};
+use super::agent_filter::{filter_of, in_turn_if_costly};
 use super::agent_shape::{AgentCheck, AgentMember};
 
 use super::error::ApiError;
@@ -174,18 +175,6 @@ async fn checks(State(app): State<Shared>, query: Query) -> Result<Response, Api
         Json(shown).into_response()
     })
     .await
-}
-
-/// The answer that `write` makes: where looking at a row takes long, on a thread of its own.
-async fn in_turn_if_costly(
-    app: &Shared,
-    filter: Option<Filter>,
-    write: impl FnOnce(Option<&Filter>) -> Response + Send + 'static,
-) -> Result<Response, ApiError> {
-    if filter.as_ref().is_some_and(Filter::is_costly) {
-        return Ok(app.turns.run(move || write(filter.as_ref())).await?);
-    }
-    Ok(write(filter.as_ref()))
 }
 
 /// `GET /v1/agent/service/:id?wait`: Shows one service of this agent.
@@ -402,10 +391,4 @@ impl From<UnknownCheck> for ApiError {
     fn from(error: UnknownCheck) -> Self {
         Self::not_found(error.to_string())
     }
-}
-
-/// Reads `?filter=`; `None` if it is missing or empty.
-fn filter_of(query: &Query, rows: RowKind) -> Result<Option<Filter>, FilterError> {
-    let text = query.get_filled("filter");
-    text.map(|text| Filter::parse(text, rows)).transpose()
 }

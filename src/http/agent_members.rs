@@ -5,9 +5,11 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 
 use crate::api::several;
+use crate::filter::{MemberRow, RowKind};
 use crate::gossip::pool::{JoinFailure, JoinOutcome, Pool, PoolError, Target};
 use crate::gossip::serf::SerfError;
 
+use super::agent_filter::{filter_of, in_turn_if_costly};
 use super::agent_shape::AgentMember;
 use super::error::ApiError;
 use super::extract::Tail;
@@ -25,7 +27,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
         .write_below("/v1/agent/force-leave/", force_leave)
 }
 
-/// `GET /v1/agent/members?wan`: Lists the members of a gossip pool.
+/// `GET /v1/agent/members?wan&filter`: Lists the members of a gossip pool.
 ///
 /// An agent without a WAN pool answers `null` for it.
 ///
@@ -34,7 +36,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// Answer: optional list of object.
 ///
 /// # Errors
-/// 400: the request names a segment.
+/// 400: the request names a segment, or the filter is invalid.
 async fn members(State(app): State<Shared>, query: Query) -> Result<Response, ApiError> {
     if let Some(segment) = query.get_filled("segment")
         && segment != "_all"
@@ -45,10 +47,16 @@ async fn members(State(app): State<Shared>, query: Query) -> Result<Response, Ap
         );
         return Err(ApiError::bad_request(text));
     }
+    let filter = filter_of(&query, RowKind::Member)?;
     let members = app.control.members(is_wan(&query));
-    let shown: Vec<_> = members.iter().map(AgentMember::new).collect();
-    let shown = (!shown.is_empty()).then_some(shown);
-    Ok(Json(shown).into_response())
+    in_turn_if_costly(&app, filter, move |filter| {
+        let taken = members
+            .iter()
+            .filter(|it| filter.is_none_or(|filter| filter.takes(&MemberRow(it))));
+        let shown: Vec<_> = taken.map(AgentMember::new).collect();
+        Json((!members.is_empty()).then_some(shown)).into_response()
+    })
+    .await
 }
 
 /// `PUT /v1/agent/join/:address?wan`: Joins the pool of the agent at an address.

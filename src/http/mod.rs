@@ -30,6 +30,7 @@ mod absent;
 mod agent;
 mod agent_about;
 mod agent_body;
+mod agent_filter;
 mod agent_health;
 mod agent_maintenance;
 mod agent_members;

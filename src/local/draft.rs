@@ -90,10 +90,6 @@ impl ServiceDraft {
     pub(crate) fn from_fields(fields: &mut Fields<'_>) -> Self {
         let mut service = NodeService::from_fields(fields, "Name");
         service.tags.take_if(|tags| tags.is_empty());
-        let named_port = fields.with("Ports", default_port);
-        if service.port == 0 {
-            service.port = named_port.into();
-        }
         let mut checks = fields.with("Checks", |it| it.several(CheckDraft::of_service));
         unused(fields, "Token");
         if fields.dialect() == Dialect::File {
@@ -139,18 +135,6 @@ pub(super) fn validate_service(row: NodeService<'_>) -> Result<Service, DraftErr
     let service = row.into_model()?;
     service.meta.validate_of_service()?;
     Ok(service)
-}
-
-/// Reads a list of named ports, and gives the default one or else the first.
-fn default_port(field: &mut Field<'_>) -> Option<u16> {
-    let ports = field.several(|port| {
-        port.object(|fields| {
-            unused(fields, "Name");
-            (fields.get("Default"), fields.get("Port"))
-        })
-    })?;
-    let default = ports.iter().find(|(is_default, _)| *is_default);
-    default.or(ports.first()).map(|(_, port)| *port)
 }
 
 /// Takes a text that has no effect. In a body any value will do.

@@ -92,7 +92,7 @@ impl NodeService<'_> {
             service: fields.get(name),
             tags: fields.get("Tags"),
             address: fields.with("Address", address),
-            port: fields.get::<u16>("Port").into(),
+            port: port(fields).into(),
             meta: fields.get("Meta"),
             weights: fields.get("Weights"),
             enable_tag_override: fields.get("EnableTagOverride"),
@@ -166,6 +166,22 @@ impl<T> From<Vec<(String, T)>> for Map<'_, T> {
     }
 }
 
+/// Reads a service's `Port`. Without one, the default among its named `Ports` counts, or else the first.
+fn port(fields: &mut Fields<'_>) -> u16 {
+    let port: u16 = fields.get("Port");
+    let named: Vec<(bool, u16)> = fields.with("Ports", |ports| {
+        ports.several(|named| {
+            named.object(|fields| {
+                fields.get::<String>("Name");
+                (fields.get("Default"), fields.get("Port"))
+            })
+        })
+    });
+    let default = named.iter().find(|(is_default, _)| *is_default);
+    let default = default.or(named.first()).filter(|_| port == 0);
+    default.map_or(port, |(_, port)| *port)
+}
+
 /// Reads the index that a transaction compares. It must come before [`UNUSED`] is skipped.
 fn modify_index(fields: &mut Fields<'_>) -> u64 {
     fields.get("ModifyIndex")
@@ -190,7 +206,7 @@ fn service(fields: &mut Fields<'_>) -> NodeService<'static> {
     let modify_index = modify_index(fields);
     fields.skip(&UNUSED);
     fields.skip(&["ContentHash", "Datacenter"]);
-    fields.skip(&["LocallyRegisteredAsSidecar", "Ports"]);
+    fields.skip(&["LocallyRegisteredAsSidecar"]);
     NodeService {
         modify_index,
         ..NodeService::from_fields(fields, "Service").with_extras(fields)
