@@ -16,7 +16,6 @@ mod listener;
 mod pool;
 mod rotation;
 mod serve;
-mod shares;
 mod snapshot;
 #[cfg(test)]
 mod test_server;
@@ -32,7 +31,6 @@ pub use self::dial::dial;
 pub use self::listener::{Config, Handlers, Listener, StartError};
 pub use self::pool::{CallError, Pool, PoolConfig};
 pub use self::rotation::{Blame, Caller, CallerError, Rotation};
-pub(crate) use self::shares::{Reservation, Share, Shares};
 
 /// First octets of a connection, which select its protocol.
 pub mod octet {

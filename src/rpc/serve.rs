@@ -16,8 +16,8 @@ use super::codec::{
     Budget, FrameError, HEADER_OCTETS_MAX, RequestHeader, ResponseHeader, ValueReader,
 };
 use super::counts::Counts;
-use super::shares::{Share, Shares};
 use super::{Call, CallResult, Fault, Octets, Service};
+use crate::clients::shares::{Share, Shares};
 
 /// Longest time that a request, once begun, may take to arrive.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);

@@ -10,8 +10,8 @@ use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::{Instant, timeout_at};
 
+use crate::clients::shares::{Reservation, Share, Shares};
 use crate::clock;
-use crate::rpc::{Reservation, Share, Shares};
 
 /// Longest message, in octets: the greatest command and what goes around it.
 pub(super) const FRAME_OCTETS_MAX: usize = (8 << 20) + (64 << 10);

@@ -22,11 +22,12 @@ use super::guest::{Guest, VotedCluster};
 use super::link::{LinkReader, LinkWriter, write_now};
 use super::message::{self, First, Hello, Purpose, VERSION, Welcome};
 use crate::clients::Clients;
+use crate::clients::shares::Shares;
 use crate::raft::lock;
 use crate::raft::peer::Answers;
 use crate::raft::proposer::COMMAND_OCTETS_MAX;
 use crate::raft::types::ServerId;
-use crate::rpc::{BoxFuture, ConnectionHandler, Octets, Shares};
+use crate::rpc::{BoxFuture, ConnectionHandler, Octets};
 use crate::task::Tasks;
 
 /// Longest wait for the first message, and until the answer to it is written.

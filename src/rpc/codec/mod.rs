@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, ReadBuf};
 
-use super::shares::{Reservation, Share, Shares};
+use crate::clients::shares::{Reservation, Share, Shares};
 use crate::msgpack::{ReadError, Reader, Scanner, Writer, read_map};
 
 /// Octets that are read at a time.

@@ -1,6 +1,8 @@
 //! Bounds the connections of a listener in all, and for each client address, so
 //! that one client cannot take the places of all others.
 
+pub(crate) mod shares;
+
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
