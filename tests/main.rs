@@ -34,6 +34,7 @@ mod interop;
 mod keys;
 mod local_disk;
 mod members;
+mod memory;
 mod names;
 mod patterns;
 mod prometheus;

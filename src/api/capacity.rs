@@ -1,5 +1,5 @@
 //! Bounds the memory that catalog, keys and sessions take. At its limit a part does not grow, while
-//! updates and removals go on. Each has its own limit, so that none can crowd another one out.
+//! removals, changes of status and other updates that add no bytes go on. Each has its own limit, so that none can crowd another one out.
 //!
 //! Owns the limits, and counts what is on its way into the log; `store` counts what it has. What
 //! servers write by themselves (members with `serfHealth`, the service `consul`) goes to the log
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::metrics::Metrics;
-use crate::store::catalog::{Catalog, Operation, Registration};
+use crate::store::catalog::{Catalog, NodeEntry, Operation, Registration};
 use crate::store::txn::Step;
 use crate::store::{self, Reader, State, session};
 use crate::types::{Check, NODE_MAINTENANCE, maintained_service};
@@ -94,23 +94,25 @@ impl Capacity {
 
     /// Lets a write go to the log, to be counted until it has its outcome.
     ///
+    /// A change of status is never refused for its texts: a full catalog takes it with shorter ones.
+    ///
     /// # Errors
-    /// [`FullError`]: it brings something new, for which there is no room.
+    /// [`FullError`]: it adds bytes for which there is no room.
     pub(super) fn admit(
         &self,
         reader: &Reader,
-        operations: &[store::Operation],
+        operations: &mut [store::Operation],
     ) -> Result<Vec<CapacityPermit>, FullError> {
         let (mut registrations, mut keys, mut permits) = (Vec::new(), Vec::new(), Vec::new());
         for operation in operations {
             match operation {
-                store::Operation::Catalog(Operation::Register(it)) => registrations.push(&**it),
-                store::Operation::Key(operation) => keys.push(operation),
+                store::Operation::Catalog(Operation::Register(it)) => registrations.push(&mut **it),
+                store::Operation::Key(operation) => keys.push(&*operation),
                 store::Operation::Transaction(steps) => {
                     for step in steps {
                         match step {
-                            Step::Key(operation) => keys.push(operation),
-                            Step::Catalog(step) => registrations.extend(&step.registration),
+                            Step::Key(operation) => keys.push(&*operation),
+                            Step::Catalog(step) => registrations.extend(&mut step.registration),
                         }
                     }
                 }
@@ -121,18 +123,42 @@ impl Capacity {
             }
         }
         let state = reader.state();
-        // An update takes the place of what is there.
-        let mut new = registrations
-            .iter()
-            .filter_map(|it| first_new(&state.catalog, it));
-        if let Some(entry) = new.next() {
-            let octets = registrations.iter().map(|it| it.octets()).sum();
-            permits.push(self.catalog.admit(reader, octets, &entry)?);
-        }
+        permits.extend(self.admit_registrations(reader, &state.catalog, &mut registrations)?);
         if let octets @ 1.. = keys.iter().map(|it| state.keys.growth(it)).sum::<u64>() {
             permits.push(self.kv.admit(reader, octets, "key")?);
         }
         Ok(permits)
+    }
+
+    fn admit_registrations(
+        &self,
+        reader: &Reader,
+        catalog: &Catalog,
+        registrations: &mut [&mut Registration],
+    ) -> Result<Option<CapacityPermit>, FullError> {
+        if let Some(entry) = registrations.iter().find_map(|it| first_new(catalog, it)) {
+            let bytes = registrations.iter().map(|it| it.octets()).sum();
+            return self.catalog.admit(reader, bytes, &entry).map(Some);
+        }
+        // An update takes the place of what is there, so only its growth counts.
+        let admit_growth = |registrations: &[&mut Registration]| {
+            let growth =
+                |it: &&mut Registration| host_of(catalog, it).map_or(0, |host| host.growth(it));
+            match registrations.iter().map(growth).sum::<u64>() {
+                0 => Ok(None),
+                bytes => self
+                    .catalog
+                    .admit(reader, bytes, "a larger entry")
+                    .map(Some),
+            }
+        };
+        if let Ok(permit) = admit_growth(registrations) {
+            return Ok(permit);
+        }
+        for registration in registrations.iter_mut() {
+            reduce_to_status(catalog, registration);
+        }
+        admit_growth(registrations)
     }
 }
 
@@ -200,13 +226,38 @@ impl Budget {
     }
 }
 
+/// Finds the stored node of a registration, which may only have another name now.
+fn host_of<'a>(catalog: &'a Catalog, registration: &Registration) -> Option<&'a Arc<NodeEntry>> {
+    let node = &registration.node;
+    catalog
+        .node(&node.name)
+        .or_else(|| catalog.node_by_id(node.id?))
+}
+
+/// Replaces each check that changes its status by the stored one with that status, and with as much of
+/// the new output as the old one had.
+fn reduce_to_status(catalog: &Catalog, registration: &mut Registration) {
+    let host = host_of(catalog, registration);
+    for check in &mut registration.checks {
+        if let Some(stored) = host.and_then(|host| host.check(&check.id))
+            && stored.check.status != check.status
+        {
+            let fits = |end: &usize| check.output.is_char_boundary(*end);
+            let end = (0..=stored.check.output.len()).rfind(fits).unwrap_or(0);
+            *check = Check {
+                status: check.status,
+                output: check.output[..end].into(),
+                service_id: check.service_id.clone(),
+                ..stored.check.clone()
+            };
+        }
+    }
+}
+
 /// Names the first node, service or check that `state` does not have; `None` if all are updates.
 fn first_new(state: &Catalog, registration: &Registration) -> Option<String> {
-    let node = &registration.node;
-    // It may only have another name now.
-    let by_id = || node.id.and_then(|id| state.node_by_id(id));
-    let Some(host) = state.node(&node.name).or_else(by_id) else {
-        return Some(format!("node {:?}", node.name.as_str()));
+    let Some(host) = host_of(state, registration) else {
+        return Some(format!("node {:?}", registration.node.name.as_str()));
     };
     if let Some(service) = &registration.service
         && host.instance(&service.id).is_none()
@@ -257,17 +308,17 @@ mod tests {
     #[test]
     fn writes_under_way_take_room_too() {
         let (_writer, reader) = open_server();
-        let (capacity, new) = (
+        let (capacity, mut new) = (
             Arc::new(Capacity::default()),
             [Operation::from(operation()).into()],
         );
         capacity
             .catalog
             .set_octets_max(operation().octets() * 3 / 2);
-        let first = capacity.admit(&reader, &new).unwrap();
-        assert!(capacity.admit(&reader, &new).is_err());
+        let first = capacity.admit(&reader, &mut new).unwrap();
+        assert!(capacity.admit(&reader, &mut new).is_err());
         drop(first);
-        assert!(capacity.admit(&reader, &new).is_ok());
+        assert!(capacity.admit(&reader, &mut new).is_ok());
     }
 
     #[test]
@@ -275,7 +326,7 @@ mod tests {
         let (mut writer, reader) = open_server();
         let command = crate::store::Command::new(0, [Operation::from(operation())]);
         writer.apply(vec![(Index(1), command)]).unwrap();
-        let (capacity, new) = (
+        let (capacity, mut new) = (
             Arc::new(Capacity::default()),
             [Operation::from(node("n2")).into()],
         );
@@ -283,9 +334,9 @@ mod tests {
             .catalog
             .set_octets_max(reader.catalog().octets() + node("n2").octets());
         let _update = capacity
-            .admit(&reader, &[Operation::from(operation()).into()])
+            .admit(&reader, &mut [Operation::from(operation()).into()])
             .unwrap();
-        assert!(capacity.admit(&reader, &new).is_ok());
+        assert!(capacity.admit(&reader, &mut new).is_ok());
     }
 
     #[test]

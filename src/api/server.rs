@@ -150,8 +150,8 @@ impl Server {
     ) -> Result<(Index, Vec<Reply>), MethodError> {
         let newest = self.newest_kind.load(Ordering::Relaxed);
         let command = Command::new(rand::rng().random(), operations);
-        let command = failover::with_policies(command).fit(newest)?;
-        let entering = self.capacity.admit(&self.reader, &command.operations)?;
+        let mut command = failover::with_policies(command).fit(newest)?;
+        let entering = self.capacity.admit(&self.reader, &mut command.operations)?;
         match self.raft.propose_with(context, command, entering).await? {
             Outcome::Applied { index, replies } => Ok((index, replies)),
             Outcome::Refused(refusal) => Err(refusal.into()),

@@ -82,8 +82,8 @@ keys! {
         /// Reads and writes of shared state.
         api: api::Config = api::Config::new(identity.datacenter.clone(), identity.server_address)
             => part(),
-        /// Octets of memory that the catalog of a server may take. A full catalog refuses new
-        /// entries; 0 is no bound. Default: a quarter of the memory that the process may take.
+        /// Octets of memory that the catalog of a server may take. A full catalog refuses to
+        /// grow; 0 is no bound. Default: a quarter of the memory that the process may take.
         catalog_octets_max: u64 = memory::octets().map_or(0, |octets| octets / 4)
             => integer("limits.catalog_octets_max", 0..=i64::MAX).reloads(),
         /// Octets of memory that all keys and values of a server may take. A full store refuses to

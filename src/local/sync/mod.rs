@@ -204,6 +204,10 @@ impl Sync {
                 self.counts.refusals.inc();
                 if refusal.is_full() {
                     held.hold(operation, refusal);
+                    // A change of status must not wait with an entry that needs room.
+                    for check in plan::checks_alone(operation) {
+                        self.write(&context, &[check]).await?;
+                    }
                 } else if refusal.is_denied() {
                     denied = Some(refusal);
                 } else {

@@ -56,6 +56,17 @@ pub(super) fn operations(
     operations
 }
 
+/// Gives one operation for each check that `operation` registers together with something else.
+pub(super) fn checks_alone(operation: &Operation) -> Vec<Operation> {
+    match operation {
+        Operation::Register(all) if all.service.is_some() || all.checks.len() > 1 => {
+            let alone = |check: &Check| register(&all.node, true, None, vec![check.clone()]);
+            all.checks.iter().map(alone).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
 fn register(
     node: &Node,
     skip_node_update: bool,

@@ -26,13 +26,16 @@ const TAG_PLACE: u64 = 32;
 impl Registration {
     /// Octets that it adds to a state at most, as [`Catalog::octets`](super::Catalog::octets) has them.
     pub fn octets(&self) -> u64 {
-        let service = self.service.as_ref().map_or(0, |service| {
-            let tags = service.tags.iter().map(|tag| of_tag(tag));
-            of_service(&service.name) + of_instance(service) + tags.sum::<u64>()
-        });
+        let service = self.service.as_ref().map_or(0, of_only_instance);
         let checks = self.checks.iter().map(of_check);
         of_node(&self.node) + service + checks.sum::<u64>()
     }
+}
+
+/// Bytes of an instance that shares neither its name nor a tag with another one.
+pub(super) fn of_only_instance(service: &Service) -> u64 {
+    let tags = service.tags.iter().map(|tag| of_tag(tag));
+    of_service(&service.name) + of_instance(service) + tags.sum::<u64>()
 }
 
 /// Octets of a node without what is on it.

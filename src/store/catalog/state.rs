@@ -21,7 +21,7 @@ use crate::types::{
 use super::instance::{CheckEntry, CheckSummary, Instance};
 use super::keyed::{AddressEntry, ByCheckId, ById, ByOwner, Multiset, first};
 use super::keys::WatchKey;
-use super::operation::Deregistration;
+use super::operation::{Deregistration, Registration};
 use super::service_view::ServiceView;
 use super::size;
 use super::slot::Slot;
@@ -101,6 +101,26 @@ impl NodeEntry {
                 size::of_check(&it.check) + self.owner_of(it).map_or(0, with_tags)
             }),
         }
+    }
+
+    /// Bytes by which the entries of `registration` exceed those that they replace here. New checks do not count.
+    pub fn growth(&self, registration: &Registration) -> u64 {
+        let node = (!registration.skip_node_update)
+            .then(|| (size::of_node(&self.node), size::of_node(&registration.node)));
+        let service = registration.service.iter().filter_map(|new| {
+            let old = &self.instance(&new.id)?.service;
+            Some((size::of_only_instance(old), size::of_only_instance(new)))
+        });
+        let checks = registration.checks.iter();
+        let checks = checks.filter_map(|new| {
+            Some((
+                size::of_check(&self.check(&new.id)?.check),
+                size::of_check(new),
+            ))
+        });
+        let sizes = node.into_iter().chain(service).chain(checks);
+        let (old, new) = sizes.fold((0, 0), |sums, (old, new)| (sums.0 + old, sums.1 + new));
+        new.saturating_sub(old)
     }
 
     /// Makes the entry of a node with nothing on it, created at `index`.

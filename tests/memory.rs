@@ -1,0 +1,77 @@
+//! Limits on memory, which count bytes and not items.
+
+use serde_json::{Value, json};
+
+use crate::support::agent::TestAgent;
+use crate::support::eventually;
+use crate::support::http::{Connection, get, put};
+use crate::support::parts::{Parts, config};
+
+/// Starts an agent whose catalog has no room for a text of this length, and returns such a text.
+async fn small_catalog() -> (TestAgent, String) {
+    let agent = TestAgent::with(r#"{"limits": {"catalog_octets_max": 30000}}"#).await;
+    (agent, "x".repeat(30_000))
+}
+
+#[tokio::test]
+async fn a_full_catalog_refuses_updates_that_grow_it_but_no_change_of_status() {
+    let (agent, long) = small_catalog().await;
+    let register = async |mut body: Value| {
+        (body["Node"], body["Address"]) = (json!("x"), json!("10.0.0.1"));
+        put(
+            agent.http_address(),
+            "/v1/catalog/register",
+            &body.to_string(),
+        )
+        .await
+        .status
+    };
+    let check = |status: &str, output: &str| json!({"Check": {"Name": "c", "Status": status, "Output": output}});
+    assert_eq!(
+        register(json!({"Service": {"Service": "web", "Tags": ["ab"]}})).await,
+        200
+    );
+    assert_eq!(register(check("passing", "fine")).await, 200);
+
+    for growing in [
+        json!({"Service": {"Service": "web", "Tags": [long]}}),
+        json!({"TaggedAddresses": {&long: "10.0.0.1"}}),
+        check("passing", &long),
+    ] {
+        assert_eq!(register(growing).await, 429);
+    }
+    assert_eq!(
+        register(json!({"Service": {"Service": "web", "Tags": ["cd"]}})).await,
+        200
+    );
+    assert_eq!(register(check("critical", &long)).await, 200);
+    let stored = get(agent.http_address(), "/v1/health/node/x").await.json()[0].take();
+    assert_eq!(
+        json!([stored["Status"], stored["Output"]]),
+        json!(["critical", "xxxx"])
+    );
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn a_status_reaches_a_full_catalog_while_its_service_waits_for_room() {
+    let (agent, long) = small_catalog().await;
+    let service = |tag: &str| json!({"Name": "web", "Tags": [tag], "Check": {"TTL": "1h", "Status": "passing"}});
+    let stored = async || {
+        get(agent.http_address(), "/v1/health/checks/web")
+            .await
+            .json()[0]
+            .take()
+    };
+    agent.register(service("short")).await;
+    eventually(async || stored().await["Status"] == "passing").await;
+
+    agent.register(service(&long)).await;
+    agent
+        .put("/v1/agent/check/fail/service:web", Value::Null)
+        .await;
+
+    eventually(async || stored().await["Status"] == "critical").await;
+    assert_eq!(stored().await["ServiceTags"], json!(["short"]));
+    agent.stop().await;
+}
