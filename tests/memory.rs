@@ -75,3 +75,29 @@ async fn a_status_reaches_a_full_catalog_while_its_service_waits_for_room() {
     assert_eq!(stored().await["ServiceTags"], json!(["short"]));
     agent.stop().await;
 }
+
+#[tokio::test]
+async fn responses_that_nobody_reads_take_bounded_memory() {
+    let mut config = config();
+    config.max_response_bytes = 2 << 20;
+    let parts = Parts::start_with(config, false).await;
+    // More than the buffers of both sockets take.
+    let value = "v".repeat(524_288);
+    for key in 0..16 {
+        put(parts.address, &format!("/v1/kv/{key}"), &value).await;
+    }
+    let mut idle = Connection::open(parts.address).await;
+    idle.send(b"GET /v1/kv/?recurse HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        .await;
+    eventually(async || idle.has_answer()).await;
+
+    let refused = get(parts.address, "/v1/kv/0?raw").await;
+    assert_eq!(
+        (refused.status, refused.header("Retry-After")),
+        (503, Some("1"))
+    );
+    assert_eq!(get(parts.address, "/v1/kv/?keys").await.status, 200);
+
+    drop(idle);
+    eventually(async || get(parts.address, "/v1/kv/0?raw").await.status == 200).await;
+}

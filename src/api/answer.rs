@@ -51,9 +51,12 @@ impl<M: Read> Answer<M> {
         turns: &Turns,
         encoder: impl FnOnce(RowIter<'_, M>) -> T + Send + 'static,
     ) -> Result<T, MethodError> {
-        let size = match &self.source {
-            RowSource::State(state) => self.method.size(state),
-            RowSource::Forwarded(octets) => octets.len() / ROW_OCTETS,
+        let (size, _reservation) = match &self.source {
+            RowSource::State(state) => (self.method.size(state), None),
+            RowSource::Forwarded(octets) => (
+                octets.len() / ROW_OCTETS,
+                Some(turns.reserve(octets.len())?),
+            ),
         };
         Ok(turns
             .run_for(size, move || self.encode_now(encoder))

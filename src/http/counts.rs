@@ -26,6 +26,8 @@ pub(crate) enum Limit {
     BodyTime,
     /// Memory of all bodies together: 503.
     BodyMemory,
+    /// Memory of all unread responses together: 503.
+    ResponseMemory,
     /// Longest or most header fields: 431.
     Header,
     /// Time for a header to arrive: 408.

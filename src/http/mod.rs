@@ -67,6 +67,7 @@ mod query;
 mod read;
 mod refusals;
 mod reply;
+mod response_budget;
 mod routes;
 mod server;
 mod session;
@@ -121,6 +122,9 @@ keys! {
         body_deadline: Duration = Duration::from_secs(30),
         /// Octets of bodies in memory over all requests; past it 503.
         bodies_octets_max: usize = 256 * 1024 * 1024,
+        /// Bytes of responses to reads that clients have yet to receive, of which one address may
+        /// have half; past it 503.
+        max_response_bytes: usize = 256 * 1024 * 1024,
         /// Longest request header, at least 8,192 octets; past it 431.
         header_octets_max: usize = 65_536,
         /// Most header fields; past it 431.

@@ -23,6 +23,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
+use super::response_budget::ResponseBudget;
 use crate::activation::Sockets;
 use crate::clients::{self, Clients, Full};
 use crate::log::OncePerAddress;
@@ -85,6 +86,7 @@ pub(crate) fn serve(
             REFUSALS_MAX.min(config.connections_max / 4).max(1),
         )),
         refusal_log: OncePerAddress::default(),
+        responses: ResponseBudget::new(config.max_response_bytes),
         router,
         counts,
         tasks: tasks.clone(),
@@ -106,6 +108,7 @@ struct Server {
     clients: Arc<Clients>,
     refusals: Arc<Semaphore>,
     refusal_log: OncePerAddress,
+    responses: ResponseBudget,
     tasks: Tasks,
     stopping: CancellationToken,
 }
@@ -262,7 +265,7 @@ async fn answer(
     local: IpAddr,
 ) -> Response<Body> {
     let counted = counts::Request::begin(request.method(), request.uri());
-    let rest = request.body().rest();
+    let (rest, is_read) = (request.body().rest(), request.method().is_safe());
     let mut response = if let Err(error) = server.hosts.check(&request, local) {
         error.into_response()
     } else if let Some(response) = redirect(request.method(), request.uri()) {
@@ -272,6 +275,14 @@ async fn answer(
         let Ok(response) = server.router.clone().oneshot(request).await;
         response
     };
+    // A write has happened by now, and must not look as if it had failed.
+    if is_read {
+        let reserved = server.responses.reserve(response, client.ip()).await;
+        response = reserved.unwrap_or_else(|error| {
+            server.counts.limit_hit(Limit::ResponseMemory);
+            error.into_response()
+        });
+    }
     server.counts.answered(counted, response.status().as_u16());
     let closes = response.headers().contains_key(CONNECTION);
     if !closes && !body::skip(rest).await {

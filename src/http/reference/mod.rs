@@ -130,6 +130,11 @@ fn limits(config: &Config) -> String {
             count(config.bodies_octets_max),
             503,
         ),
+        (
+            "bytes of unread responses; one address may have half",
+            count(config.max_response_bytes),
+            503,
+        ),
         ("octets of a header", count(config.header_octets_max), 431),
         ("fields of a header", count(config.header_fields_max), 431),
         (

@@ -38,8 +38,8 @@ use crate::metrics::{GaugeGuard, Metrics, figures};
 use crate::task::Tasks;
 use crate::tls::Tls;
 
-/// Octets of answers that are being read, over all muxes.
-const HELD_OCTETS_MAX: usize = 256 << 20;
+/// Bytes of answers that are being read, over all muxes. A list of keys can be as large as the store.
+const HELD_OCTETS_MAX: usize = 2 << 30;
 
 /// Bounds of a pool.
 #[derive(Clone, Debug, smart_default::SmartDefault)]
@@ -57,8 +57,8 @@ pub struct PoolConfig {
     /// streams beyond that number of which they have not accepted any.
     #[default(256)]
     pub streams_max: usize,
-    /// Longest answer, in octets. Default 64 MiB.
-    #[default(64 << 20)]
+    /// Longest answer, in octets. Default 2 GiB.
+    #[default(HELD_OCTETS_MAX)]
     pub answer_octets_max: usize,
     /// TLS to servers; `None`, the default, speaks in the clear.
     pub tls: Option<Tls>,

@@ -1,0 +1,80 @@
+//! Bounds the memory of responses that clients have not read yet.
+
+use std::net::IpAddr;
+
+use axum::body::{Body, Bytes, HttpBody as _};
+use axum::http::StatusCode;
+use axum::response::Response;
+use http_body_util::BodyExt as _;
+
+use super::error::ApiError;
+use crate::clients::shares::{Reservation, Shares};
+
+/// Responses up to this length do not count: the socket's buffer takes them.
+const FREE_BYTES: usize = 64 * 1024;
+
+/// The memory that the responses of all connections share.
+#[derive(Debug)]
+pub(super) struct ResponseBudget {
+    shares: Shares,
+    max_client_bytes: usize,
+}
+
+/// A body that returns its memory to the budget when hyper has written its last byte.
+struct Reserved {
+    bytes: Bytes,
+    _reservation: Reservation,
+}
+
+impl AsRef<[u8]> for Reserved {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl ResponseBudget {
+    /// Allows `max_bytes` in all, and half of that for one address.
+    pub(super) fn new(max_bytes: usize) -> Self {
+        let max_client_bytes = max_bytes / 2;
+        Self {
+            shares: Shares::new(max_bytes, max_client_bytes),
+            max_client_bytes,
+        }
+    }
+
+    /// Counts `response` until it is sent. One that is longer than the share of an address takes all of it.
+    ///
+    /// # Errors
+    /// 503: the budget is used up. Safe to retry.
+    pub(super) async fn reserve(
+        &self,
+        response: Response,
+        client: IpAddr,
+    ) -> Result<Response, ApiError> {
+        // A stream has no known length, and bounds its own buffer.
+        let length = response.body().size_hint().exact().unwrap_or(0);
+        let length = usize::try_from(length).unwrap_or(usize::MAX);
+        if length <= FREE_BYTES {
+            return Ok(response);
+        }
+        let reservation = self
+            .shares
+            .of(client)
+            .try_hold(length.min(self.max_client_bytes));
+        let reservation = reservation.ok_or_else(|| {
+            let text = "too many large responses wait to be read, try again";
+            ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text).retry()
+        })?;
+        let (parts, body) = response.into_parts();
+        let collected = body.collect().await;
+        let collected = collected.map_err(|error| ApiError::internal(error.to_string()))?;
+        let reserved = Reserved {
+            bytes: collected.to_bytes(),
+            _reservation: reservation,
+        };
+        Ok(Response::from_parts(
+            parts,
+            Body::from(Bytes::from_owner(reserved)),
+        ))
+    }
+}
