@@ -358,7 +358,9 @@ impl From<KeepError> for ApiError {
         let text = error.to_string();
         match error {
             KeepError::Disk { .. } | KeepError::Stopping => Self::internal(text),
-            KeepError::Busy { .. } => Self::new(StatusCode::TOO_MANY_REQUESTS, text).retry(),
+            KeepError::Busy { .. } | KeepError::Backlog { .. } => {
+                Self::new(StatusCode::TOO_MANY_REQUESTS, text).retry()
+            }
         }
     }
 }

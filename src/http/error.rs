@@ -155,7 +155,7 @@ impl From<MethodError> for ApiError {
             MethodError::TooLarge(_) | MethodError::Propose(ProposeError::TooLarge { .. }) => {
                 Self::new(StatusCode::PAYLOAD_TOO_LARGE, text)
             }
-            MethodError::Propose(ProposeError::Busy { .. }) => {
+            MethodError::Propose(ProposeError::Busy { .. } | ProposeError::Backlog { .. }) => {
                 Self::new(StatusCode::TOO_MANY_REQUESTS, text).retry()
             }
             MethodError::Remote(error) => error.into(),

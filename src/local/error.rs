@@ -28,6 +28,12 @@ pub enum KeepError {
         /// The limit.
         limit: usize,
     },
+    /// The changes that wait for the disk take too much memory.
+    #[error("changes of {max_bytes} bytes wait for the disk, which is the limit")]
+    Backlog {
+        /// The limit.
+        max_bytes: usize,
+    },
     /// The agent stops.
     #[error("the agent is stopping")]
     Stopping,

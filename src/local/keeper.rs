@@ -25,10 +25,17 @@ use super::kept::{FileError, LocalFiles, Record};
 
 /// Most changes that wait for the disk.
 pub(super) const WAITING_MAX: usize = 4_096;
+/// Most bytes of them, as [`weigh`] estimates them. Each is held twice.
+pub(super) const MAX_BACKLOG_BYTES: usize = 32 << 20;
 /// Most changes in one write.
 const TOGETHER_MAX: usize = 512;
 /// How late what checks say may be written.
 const LATENESS: Duration = Duration::from_secs(1);
+
+/// Estimates the memory of a definition by the length of its `Debug` form, which has all of its texts.
+pub(super) fn weigh(definition: &impl std::fmt::Debug) -> usize {
+    format!("{definition:?}").len()
+}
 
 /// A change that waits for its turn.
 pub(super) trait Change: Send {

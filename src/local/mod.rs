@@ -39,6 +39,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use crate::api::Api;
+use crate::clients::shares::Share;
 use crate::clock;
 use crate::health::{Runner, RunnerConfig};
 use crate::metrics::Metrics;
@@ -90,6 +91,8 @@ pub struct Local {
     runner: Arc<Runner>,
     /// The queue of the task that writes changes to the disk, where there is one.
     keeper: Option<mpsc::Sender<Box<dyn keeper::Change>>>,
+    /// Bounds the bytes in that queue.
+    backlog: Share,
 }
 
 /// Starts the timer of all checks, and the task that keeps the catalog in line.
@@ -143,6 +146,7 @@ pub fn start_on(
         shared,
         runner,
         keeper,
+        backlog: Share::new(keeper::MAX_BACKLOG_BYTES),
     })
 }
 
@@ -211,8 +215,9 @@ impl Local {
         definition: ServiceDefinition,
         replace_checks: bool,
     ) -> Result<(), ChangeError<RegisterError>> {
-        let planned = definition.clone();
+        let (planned, bytes) = (definition.clone(), keeper::weigh(&definition));
         self.keep(
+            bytes,
             move |core| core.plan_service(&planned, replace_checks),
             move |core, now| core.register_service(now, definition, replace_checks),
         )
@@ -229,6 +234,7 @@ impl Local {
     ) -> Result<(), ChangeError<UnknownService>> {
         let (planned, id) = (id.clone(), id.clone());
         self.keep(
+            0,
             move |core| core.plan_no_service(&planned),
             move |core, _| core.deregister_service(&id),
         )
@@ -244,8 +250,9 @@ impl Local {
         &self,
         definition: CheckDefinition,
     ) -> Result<(), ChangeError<RegisterError>> {
-        let planned = definition.clone();
+        let (planned, bytes) = (definition.clone(), keeper::weigh(&definition));
         self.keep(
+            bytes,
             move |core| core.plan_check(&planned),
             move |core, now| core.register_check(now, definition),
         )
@@ -259,6 +266,7 @@ impl Local {
     pub async fn deregister_check(&self, id: &CheckId) -> Result<(), ChangeError<UnknownCheck>> {
         let (planned, id) = (id.clone(), id.clone());
         self.keep(
+            0,
             move |core| core.plan_no_check(&planned),
             move |core, _| core.deregister_check(&id),
         )
@@ -297,6 +305,7 @@ impl Local {
         let reason = reason.map(str::to_owned);
         let planned = reason.clone();
         self.keep(
+            keeper::weigh(&reason),
             move |core| Ok(core.plan_node_maintenance(planned.as_deref())),
             move |core, now| {
                 core.node_maintenance(now, reason.as_deref());
@@ -320,6 +329,7 @@ impl Local {
         let (id, reason) = (id.clone(), reason.map(str::to_owned));
         let planned = (id.clone(), reason.clone());
         self.keep(
+            keeper::weigh(&reason),
             move |core| core.plan_service_maintenance(&planned.0, kind, planned.1.as_deref()),
             move |core, now| core.service_maintenance(now, &id, kind, reason.as_deref()),
         )
@@ -375,16 +385,25 @@ impl Local {
     }
 
     /// Makes a change that must be on the disk first: `plan` says as what, and refuses it
-    /// as `apply` would.
+    /// as `apply` would. It takes about `bytes` while it waits.
     async fn keep<E: Send + 'static>(
         &self,
+        bytes: usize,
         plan: impl FnOnce(&Core) -> Result<Vec<Record>, E> + Send + 'static,
         apply: impl FnOnce(&mut Core, Instant) -> Result<(), E> + Send + 'static,
     ) -> Result<(), ChangeError<E>> {
         let Some(keeper) = &self.keeper else {
             return self.change(apply).await.map_err(ChangeError::Refused);
         };
-        let (change, told) = keeper::change(plan, apply);
+        let backlog = ChangeError::Keep(KeepError::Backlog {
+            max_bytes: keeper::MAX_BACKLOG_BYTES,
+        });
+        let reservation = self.backlog.try_hold(bytes).ok_or(backlog)?;
+        // The change stays in the queue if its caller goes, and so must its reservation.
+        let (change, told) = keeper::change(plan, move |core: &mut Core, now| {
+            drop(reservation);
+            apply(core, now)
+        });
         keeper.try_send(change).map_err(|error| {
             ChangeError::Keep(match error {
                 mpsc::error::TrySendError::Full(_) => KeepError::Busy {

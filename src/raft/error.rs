@@ -79,4 +79,11 @@ pub enum ProposeError {
     // A leader answers `NoLeader` instead, so that the follower waits for another one.
     #[serde(skip)]
     NoRoom,
+    /// The writes that wait take too much memory. Nothing changed; safe to retry after a pause.
+    #[error("too many writes are waiting, at most {max_bytes} bytes may")]
+    #[serde(skip)]
+    Backlog {
+        /// Bytes that may wait.
+        max_bytes: usize,
+    },
 }

@@ -102,23 +102,28 @@ impl Core {
     }
 
     /// Appends commands to the log, if this server leads, and waits for their outcomes, at most
-    /// `deadline`. One result each.
-    pub(super) async fn submit(&self, commands: Vec<Bytes>) -> Vec<Result<Outcome, SubmitError>> {
+    /// `deadline`. One result each. `reservation` is dropped once openraft has let go of the commands.
+    pub(super) async fn submit(
+        &self,
+        commands: Vec<Bytes>,
+        reservation: impl Send + 'static,
+    ) -> Vec<Result<Outcome, SubmitError>> {
         let count = commands.len();
         if self.is_full() {
             return vec![Err(SubmitError::NoRoom); count];
         }
-        let mut results = Vec::with_capacity(count);
         let time = self.stamps().then(clock::timestamp);
         let commands = commands.into_iter().map(move |command| match time {
             Some(time) => Proposal(stored::stamp(command, time)),
             None => Proposal(command),
         });
-        let collect = async {
-            let Ok(mut written) = self.library.client_write_many(commands).await else {
-                results.resize(count, Err(SubmitError::Stopped));
-                return;
+        let library = self.library.clone();
+        let mut collect = Box::pin(async move {
+            let _reservation = reservation;
+            let Ok(mut written) = library.client_write_many(commands).await else {
+                return vec![Err(SubmitError::Stopped); count];
             };
+            let mut results = Vec::with_capacity(count);
             while let Some(result) = written.next().await {
                 results.push(match result {
                     Ok(Ok(written)) => written.response.0.ok_or(SubmitError::Unknown),
@@ -126,11 +131,14 @@ impl Core {
                     Ok(Err(_)) | Err(_) => Err(SubmitError::Unknown),
                 });
             }
-        };
-        // A leader that has lost the others keeps what it has appended until it hears of a new one.
-        if timeout(self.deadline, collect).await.is_err() {
+            results
+        });
+        // A leader that has lost the others, or whose disk stalls, keeps what it has appended.
+        let Ok(mut results) = timeout(self.deadline, &mut collect).await else {
             tracing::debug!("no majority has stored commands in {:?}", self.deadline);
-        }
+            drop(tokio::runtime::Handle::current().spawn(collect));
+            return vec![Err(SubmitError::Unknown); count];
+        };
         results.resize(count, Err(SubmitError::Unknown));
         results
     }

@@ -5,6 +5,7 @@
 
 mod sender;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,6 +14,7 @@ use smart_default::SmartDefault;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
+use crate::clients::shares::{Reservation, Share};
 use crate::clock;
 use crate::metrics::Metrics;
 use crate::store::{Command, Outcome, stored};
@@ -29,6 +31,9 @@ const BROUGHT_MAX: usize = 64;
 /// Octets of one command in its stored form. What is in the log must fit into one message to the
 /// other servers, or they would wait for it for ever.
 pub(super) const COMMAND_OCTETS_MAX: usize = 4 << 20;
+
+/// Bytes of commands that wait, in the queue or in the log, whether their callers are still there or not.
+const MAX_BACKLOG_BYTES: usize = 64 << 20;
 
 /// Bounds of the queue of commands.
 #[derive(Clone, Debug, SmartDefault)]
@@ -50,6 +55,7 @@ pub struct Bounds {
 pub(super) struct Proposer {
     queue: mpsc::Sender<QueuedCommand>,
     queue_length_max: usize,
+    backlog: Share,
     core: Core,
     counts: Counts,
 }
@@ -65,6 +71,8 @@ struct Counts {
 #[derive(Debug)]
 struct QueuedCommand {
     command: Bytes,
+    /// Shared with the caller, which keeps it from one attempt to the next.
+    reservation: Arc<Reservation>,
     caller: Caller,
 }
 
@@ -108,12 +116,16 @@ impl Drop for Caller {
 #[derive(Debug)]
 struct Brought {
     commands: Vec<Bytes>,
+    reservation: Arc<Reservation>,
     answer: oneshot::Sender<Vec<Result<Outcome, SubmitError>>>,
 }
 
 /// Takes what other servers bring. Clones share the queue.
 #[derive(Clone)]
-pub(super) struct ForwardInbox(mpsc::Sender<Brought>);
+pub(super) struct ForwardInbox {
+    queue: mpsc::Sender<Brought>,
+    backlog: Share,
+}
 
 impl ForwardInbox {
     /// Gives commands to the log, if this server leads, and waits for their outcomes. One result
@@ -121,7 +133,16 @@ impl ForwardInbox {
     pub(super) async fn bring(&self, commands: Vec<Bytes>) -> Vec<Result<Outcome, SubmitError>> {
         let count = commands.len();
         let (answer, outcomes) = oneshot::channel();
-        if self.0.send(Brought { commands, answer }).await.is_err() {
+        let bytes: usize = commands.iter().map(Bytes::len).sum();
+        let Some(reservation) = self.backlog.try_hold(bytes).map(Arc::new) else {
+            return vec![Err(SubmitError::NoRoom); count];
+        };
+        let brought = Brought {
+            commands,
+            reservation,
+            answer,
+        };
+        if self.queue.send(brought).await.is_err() {
             return vec![Err(SubmitError::Stopped); count];
         }
         let outcomes = outcomes.await;
@@ -136,13 +157,21 @@ pub(super) fn start(bounds: &Bounds, core: Core, metrics: &Metrics) -> (Proposer
     show_queue(&queue, metrics);
     let sender = Sender::new(core.clone(), bounds.batch_length_max);
     drop(tokio::runtime::Handle::current().spawn(sender.run(queued, brought)));
+    let backlog = Share::new(MAX_BACKLOG_BYTES);
     let proposer = Proposer {
         queue,
         queue_length_max: bounds.queue_length_max,
+        backlog: backlog.clone(),
         core,
         counts: Counts::new(metrics),
     };
-    (proposer, ForwardInbox(porter))
+    (
+        proposer,
+        ForwardInbox {
+            queue: porter,
+            backlog,
+        },
+    )
 }
 
 /// Shows how many commands wait. Does not keep the queue open.
@@ -182,11 +211,24 @@ impl Proposer {
         let limit = context.deadline.unwrap_or(self.core.deadline);
         let start = clock::now();
         let hold_until = start + limit.min(self.core.hold);
-        let command = stored::encode(&command);
-        validate_size(&command)?;
+        let encoded = stored::encode(&command);
+        // Only the encoded form is counted, so the other must not wait with it.
+        drop(command);
+        validate_size(&encoded)?;
+        let Some(reservation) = self.backlog.try_hold(encoded.len()).map(Arc::new) else {
+            self.counts.refused.inc();
+            return Err(ProposeError::Backlog {
+                max_bytes: MAX_BACKLOG_BYTES,
+            });
+        };
         loop {
             match self
-                .try_once(context, command.clone(), start + limit)
+                .try_once(
+                    context,
+                    encoded.clone(),
+                    Arc::clone(&reservation),
+                    start + limit,
+                )
                 .await?
             {
                 Ok(outcome) => return Ok(outcome),
@@ -217,6 +259,7 @@ impl Proposer {
         &self,
         context: &RequestContext,
         command: Bytes,
+        reservation: Arc<Reservation>,
         until: Instant,
     ) -> Result<Result<Outcome, SubmitError>, ProposeError> {
         let (answer, outcome) = oneshot::channel();
@@ -225,7 +268,11 @@ impl Proposer {
             sent: false,
             leader_only: context.leader_only,
         };
-        let queued = self.queue.try_send(QueuedCommand { command, caller });
+        let queued = self.queue.try_send(QueuedCommand {
+            command,
+            reservation,
+            caller,
+        });
         queued.map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => {
                 self.counts.refused.inc();

@@ -29,6 +29,7 @@ fn stuck(raft: &Raft, queue_length_max: usize) -> (Proposer, mpsc::Receiver<Queu
     let proposer = Proposer {
         queue,
         queue_length_max,
+        backlog: Share::new(MAX_BACKLOG_BYTES),
         core: raft.node.core.clone(),
         counts: Counts::default(),
     };
@@ -98,6 +99,25 @@ async fn a_full_queue_refuses_at_once_and_a_slow_one_in_time() {
     assert_eq!(refused, Err(ProposeError::Busy { limit: 1 }));
     let counts = &proposer.counts;
     assert_eq!((counts.refused.get(), counts.late.get()), (1, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn commands_count_by_their_bytes_also_after_their_callers_have_gone() {
+    let tasks = Tasks::new();
+    let (raft, _reader) = started(&tasks).await;
+    let (mut proposer, mut queued) = stuck(&raft, 100);
+    proposer.backlog = Share::new(2 * stored::encode(&command()).len());
+    let context = RequestContext::default();
+    let is_queued = async || {
+        let outcome = proposer.propose(&context, command()).await;
+        !matches!(outcome, Err(ProposeError::Backlog { .. }))
+    };
+    assert_eq!(
+        [is_queued().await, is_queued().await, is_queued().await],
+        [true, true, false]
+    );
+    drop(queued.recv().await);
+    assert!(is_queued().await);
 }
 
 #[tokio::test]

@@ -69,7 +69,9 @@ async fn change(server: &TestServer, operation: Operation) -> Ending {
     match server.raft.propose(&context, command).await {
         Ok(Outcome::Applied { .. }) => Ending::Done,
         Ok(Outcome::Refused(refusal)) => panic!("{refusal}"),
-        Err(ProposeError::NoLeader | ProposeError::Busy { .. }) => Ending::Nothing,
+        Err(ProposeError::NoLeader | ProposeError::Busy { .. } | ProposeError::Backlog { .. }) => {
+            Ending::Nothing
+        }
         Err(ProposeError::Deadline { .. }) => Ending::Unknown,
         Err(error @ (ProposeError::TooLarge { .. } | ProposeError::NoRoom)) => panic!("{error}"),
     }

@@ -4,6 +4,7 @@
 //! servers) does not depend on its length. So few are under way at once: what comes meanwhile is the
 //! next one. A single command never waits.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,6 +14,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::{Brought, Caller, QueuedCommand};
+use crate::clients::shares::Reservation;
 use crate::raft::ProposeError;
 use crate::raft::core::{Core, Destination, SubmitError};
 use crate::raft::peer::AskError;
@@ -181,7 +183,9 @@ async fn send(core: &Core, epoch: u64, mut batch: Batch) -> OwnOutcomes {
         queued.caller.answer(Err(SubmitError::NotLeading));
     }
     let sent = !matches!(way, Destination::Nowhere);
+    let mut reservations = Vec::with_capacity(batch.own.len() + batch.brought.len());
     let split = |queued: QueuedCommand| {
+        reservations.push(queued.reservation);
         let mut caller = queued.caller;
         caller.sent = sent;
         (queued.command, caller)
@@ -192,6 +196,7 @@ async fn send(core: &Core, epoch: u64, mut batch: Batch) -> OwnOutcomes {
         if matches!(way, Destination::Here) {
             waiting.push((brought.commands.len(), brought.answer));
             commands.extend(brought.commands);
+            reservations.push(brought.reservation);
         } else {
             // Brought to this server, since it led.
             let refused = vec![Err(SubmitError::NotLeading); brought.commands.len()];
@@ -199,7 +204,7 @@ async fn send(core: &Core, epoch: u64, mut batch: Batch) -> OwnOutcomes {
         }
     }
     let count = commands.len();
-    let mut results = carry_out(core, way, commands).await;
+    let mut results = carry_out(core, way, commands, reservations).await;
     results.resize(count, Err(SubmitError::Unknown));
     let mut results = results.into_iter();
     let own = callers.into_iter().zip(results.by_ref()).collect();
@@ -210,10 +215,15 @@ async fn send(core: &Core, epoch: u64, mut batch: Batch) -> OwnOutcomes {
     OwnOutcomes { epoch, own }
 }
 
-async fn carry_out(core: &Core, way: Destination, commands: Vec<Bytes>) -> Outcomes {
+async fn carry_out(
+    core: &Core,
+    way: Destination,
+    commands: Vec<Bytes>,
+    reservations: Vec<Arc<Reservation>>,
+) -> Outcomes {
     let count = commands.len();
     match way {
-        Destination::Here => core.submit(commands).await,
+        Destination::Here => core.submit(commands, reservations).await,
         Destination::There(leader, address) if count > 0 => {
             let asked = core.asks.propose(leader, address, commands);
             match timeout(core.deadline, asked).await {
@@ -232,9 +242,10 @@ async fn carry_out(core: &Core, way: Destination, commands: Vec<Bytes>) -> Outco
 /// What another server says of a command. It has done nothing unless it says so, or does not know.
 fn fate(result: Result<Outcome, ProposeError>) -> Result<Outcome, SubmitError> {
     result.map_err(|error| match error {
-        ProposeError::NoLeader | ProposeError::Busy { .. } | ProposeError::NoRoom => {
-            SubmitError::NotLeading
-        }
+        ProposeError::NoLeader
+        | ProposeError::Busy { .. }
+        | ProposeError::Backlog { .. }
+        | ProposeError::NoRoom => SubmitError::NotLeading,
         // This server has validated the size, so the leader has another limit.
         ProposeError::Deadline { .. } | ProposeError::TooLarge { .. } => SubmitError::Unknown,
     })

@@ -5,6 +5,7 @@ use async_trait::async_trait;
 use tokio::sync::{oneshot, watch};
 
 use super::*;
+use crate::clients::shares::Share;
 use crate::metrics::Metrics;
 use crate::raft::peer::Asks;
 use crate::raft::proposer::ForwardInbox;
@@ -79,7 +80,15 @@ fn queued() -> (
         sent: false,
     };
     let command = command();
-    (QueuedCommand { command, caller }, outcome)
+    let reservation = Share::new(0).try_hold(0).unwrap().into();
+    (
+        QueuedCommand {
+            command,
+            reservation,
+            caller,
+        },
+        outcome,
+    )
 }
 
 #[tokio::test]
@@ -134,7 +143,10 @@ async fn what_others_bring_is_not_brought_further() {
     core.status = watch::channel(following(2)).0;
     let (_queue, waiting) = mpsc::channel(1);
     let (porter, brought) = mpsc::channel(1);
-    let porter = ForwardInbox(porter);
+    let porter = ForwardInbox {
+        queue: porter,
+        backlog: Share::new(1 << 20),
+    };
     let results = tokio::select! {
         () = Sender::new(core, 512).run(waiting, brought) => panic!("it has ended"),
         results = porter.bring(vec![command(); 2]) => results,
@@ -154,7 +166,10 @@ async fn everybody_gets_the_outcomes_of_their_own_commands() {
     let core = raft.node.core.clone();
     let (queue, waiting) = mpsc::channel(4);
     let (porter, brought) = mpsc::channel(1);
-    let porter = ForwardInbox(porter);
+    let porter = ForwardInbox {
+        queue: porter,
+        backlog: Share::new(1 << 20),
+    };
     let ((first, one), (second, two)) = (queued(), queued());
     assert!(queue.send(first).await.is_ok());
     assert!(queue.send(second).await.is_ok());
