@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::support::agent::TestAgent;
 use crate::support::eventually;
-use crate::support::http::{Reply, get, put};
+use crate::support::http::{Reply, get, put, request};
 
 /// A server `n1` and a client agent `c1` in one pool.
 struct Pair {
@@ -118,6 +118,8 @@ fn seen(reply: &Reply) -> (u16, Vec<Option<String>>, String) {
 async fn every_read_is_answered_as_by_the_server() {
     let pair = Pair::start().await;
     pair.fill().await;
+    // At a client agent, only the second read is a hit.
+    pair.at_client("catalog/service/web?cached").await;
     for path in [
         "catalog/nodes",
         "catalog/nodes?stale",
@@ -396,4 +398,33 @@ async fn a_list_of_more_than_64_mib_passes_a_client_agent() {
     let reply = connection.reply_to("HEAD").await.unwrap();
     assert_eq!(reply.status, 200);
     pair.stop().await;
+}
+
+#[tokio::test]
+async fn cache_control_decides_whether_a_cached_query_runs_again() {
+    let pair = Pair::start().await;
+    let query = json!({"Name": "q", "Service": {"Service": "consul"}}).to_string();
+    request(pair.server.http_address(), "POST", "/v1/query", &[], &query).await;
+    let client = pair.client.http_address();
+    let execute = async |control: &str| {
+        let headers = [("Cache-Control", control)];
+        let reply = request(client, "GET", "/v1/query/q/execute?cached", &headers, "").await;
+        format!(
+            "{} {}",
+            reply.status,
+            reply.header("X-Cache").unwrap_or("-")
+        )
+    };
+    for (control, expected) in [
+        ("max-age=60", "200 MISS"),
+        ("max-age=60", "200 HIT"),
+        ("max-age=0", "200 MISS"),
+        ("max-age=soon", "400 -"),
+    ] {
+        assert_eq!(execute(control).await, expected, "{control}");
+    }
+    pair.server.stop().await;
+    assert_eq!(execute("max-age=0, stale-if-error=600").await, "200 HIT");
+    assert_eq!(execute("must-revalidate").await, "500 -");
+    pair.client.stop().await;
 }

@@ -117,7 +117,8 @@ pub(super) async fn open(
         .in_pools(Some(membership.clone()))
         .beside(others)
         .across(&config.calls, metrics, &layers.middle);
-    if let (Some(wan), Some(_)) = (&membership.wan, &server.dns) {
+    // Also without DNS: cached reads use the views of other datacenters.
+    if let Some(wan) = &membership.wan {
         server
             .datacenters
             .link(&api, reader.clone(), metrics, &layers.middle);

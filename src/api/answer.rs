@@ -3,6 +3,8 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use super::authorize::Grants;
 use super::error::MethodError;
 use super::method::{Read, Row as _};
@@ -38,7 +40,7 @@ pub(crate) struct Answer<M> {
 pub(super) enum RowSource {
     State(Arc<State>),
     /// A server's answer, in msgpack.
-    Forwarded(Vec<u8>),
+    Forwarded(Bytes),
 }
 
 impl<M: Read> Answer<M> {

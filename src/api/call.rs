@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::answer::{Answer, RowSource};
 use super::authorize::{AllowAll, Authorizer, Denial, Grants, Right};
+use super::cache::Caches;
 use super::capacity::Capacity;
 use super::config::{Config, Limits};
 use super::datacenters::Wan;
@@ -19,7 +20,7 @@ use super::wire::{QueryMeta, decode, encode};
 use crate::gossip::membership::Membership;
 use crate::metrics::Metrics;
 use crate::raft::Raft;
-use crate::rpc::PoolConfig;
+use crate::rpc::{BoxFuture, PoolConfig};
 use crate::store;
 use crate::store::catalog::WatchKey;
 use crate::store::{Reader, Scope, State, Writer};
@@ -29,10 +30,11 @@ use crate::types::{Consistency, Datacenter, RequestContext};
 /// The API of one agent. Clones lead to the same state.
 #[derive(Clone, Debug)]
 pub struct Api {
-    config: Arc<Config>,
+    pub(super) config: Arc<Config>,
     role: Role,
     authorizer: Arc<dyn Authorizer>,
     capacity: Arc<Capacity>,
+    pub(super) caches: Arc<Caches>,
 }
 
 /// What an agent has to carry out calls.
@@ -71,6 +73,7 @@ impl Api {
             config: Arc::clone(&server.config),
             authorizer: Arc::new(AllowAll),
             capacity: Arc::clone(&server.capacity),
+            caches: Arc::default(),
             role: Role::Server(server),
         }
     }
@@ -86,6 +89,7 @@ impl Api {
             },
             authorizer: Arc::new(AllowAll),
             capacity: Arc::default(),
+            caches: Arc::default(),
             config,
         }
     }
@@ -133,14 +137,14 @@ impl Api {
     ) -> impl Future<Output = Result<Answer<M>, MethodError>> + use<'a, M> {
         let (method, route) = (M::new(request), self.route(context));
         let forwarded = match route {
-            Ok(Route::Forward(_)) => encode(request),
-            _ => Vec::new(),
+            Ok(Route::Here(_)) => Vec::new(),
+            _ => encode(request),
         };
         async move {
-            let (mut method, route) = (method?, route?);
+            let mut method = method?;
             self.authorize(context, &method.rights())?;
             let (mut source, meta) = match route {
-                Route::Here(server) => {
+                Ok(Route::Here(server)) => {
                     let scopes: Vec<_> = method
                         .scopes(&server.reader.state())
                         .into_iter()
@@ -150,8 +154,11 @@ impl Api {
                     (RowSource::State(state), meta)
                 }
                 // Boxed, or each long poll on a server would carry the room for this.
-                Route::Forward(remote) => {
-                    Box::pin(forward_read(&remote, context, &method, &forwarded)).await?
+                Ok(Route::Forward(remote)) => {
+                    Box::pin(self.read_remote(Ok(remote), context, &method, &forwarded)).await?
+                }
+                Err(error) => {
+                    Box::pin(self.read_remote(Err(error), context, &method, &forwarded)).await?
                 }
             };
             if context.peer.is_some() {
@@ -173,6 +180,26 @@ impl Api {
                 translates: false,
             })
         }
+    }
+
+    /// Answers a read from the cache, or else forwards it. A datacenter whose servers have all failed
+    /// has no `remote`, but may be in the cache.
+    async fn read_remote<M: Read>(
+        &self,
+        remote: Result<Arc<Remote>, MethodError>,
+        context: &RequestContext,
+        method: &M,
+        request: &[u8],
+    ) -> Result<(RowSource, ReadMeta), MethodError> {
+        let cached = self
+            .caches
+            .read(&self.config, context, M::METHOD, request, false);
+        if !(method.consul_cannot_select() && self.asks_consul(context))
+            && let Some((response, meta)) = cached.await?
+        {
+            return Ok((RowSource::Forwarded(response), meta));
+        }
+        forward_read(&*remote?, context, method, request).await
     }
 
     /// Carries out a write. For a forwarded one, its server asks for the rights: they depend on the state.
@@ -317,12 +344,9 @@ impl Api {
             source: Arc::new(self.remote()?.clone()),
             heard: Arc::new(heard),
         };
-        Some(Views::start(
-            views::Config::default(),
-            start,
-            metrics,
-            tasks,
-        ))
+        let views = Views::start(views::Config::default(), start, metrics, tasks);
+        self.caches.local.get_or_init(|| views.clone());
+        Some(views)
     }
 
     /// Starts the views of another datacenter, as [`Api::start_views`] does.
@@ -356,6 +380,14 @@ impl Api {
             &Metrics::new(),
             tasks,
         ))
+    }
+
+    /// Lets cached reads of another datacenter use the views that `find` gives, or starts.
+    pub fn cache_foreign_reads(
+        &self,
+        find: impl Fn(Datacenter) -> BoxFuture<'static, Option<Views>> + Send + Sync + 'static,
+    ) {
+        self.caches.foreign.get_or_init(|| Box::new(find));
     }
 
     /// Waits until this server's state is as fresh as the leader's.
@@ -432,5 +464,5 @@ async fn forward_read<M: Read>(
     }
     let octets = remote.read(context, M::METHOD, request).await?;
     let meta = decode::<QueryMeta<'_>>(&octets)?.into();
-    Ok((RowSource::Forwarded(octets), meta))
+    Ok((RowSource::Forwarded(octets.into()), meta))
 }

@@ -6,12 +6,14 @@
 //!   the other `datacenters`.
 //! - `wire` defines requests and rows for msgpack and JSON; `rpc` serves the agent RPC.
 //! - `confirm` asks every server whether it has applied a change.
-//! - `views` keeps what DNS is asked for on a client agent, or of another datacenter.
+//! - `views` keeps what DNS is asked for on a client agent, or of another datacenter; `cache` answers
+//!   `?cached` from there.
 //!
 //! **Invariant**: no method gives rows or changes the state before the [`Authorizer`] was asked.
 
 mod answer;
 mod authorize;
+mod cache;
 mod call;
 mod capacity;
 mod config;

@@ -60,6 +60,8 @@ pub struct ReadMeta {
     pub known_leader: bool,
     /// Time since the server last heard from the leader; zero on the leader.
     pub last_contact: Duration,
+    /// How old the answer may be, if it was in the agent's cache.
+    pub cache_age: Option<Duration>,
 }
 
 impl Server {
@@ -208,6 +210,7 @@ impl Server {
             index: Index(1),
             known_leader: true,
             last_contact: Duration::ZERO,
+            cache_age: None,
         };
         let status = self.raft.status();
         if consistency != Consistency::Stale {
@@ -230,6 +233,7 @@ impl From<QueryMeta<'_>> for ReadMeta {
             index: Index(meta.index.max(1)),
             known_leader: meta.known_leader,
             last_contact: Duration::from_nanos(meta.last_contact.try_into().unwrap_or(0)),
+            cache_age: None,
         }
     }
 }

@@ -82,6 +82,7 @@ impl<S: Send + Sync> FromRequestParts<S> for RequestContext {
             }
         };
         Ok(Self {
+            cache: None,
             token: token(&parts.headers, &query),
             datacenter,
             peer: query.get_filled("peer").map(Into::into),

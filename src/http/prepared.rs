@@ -151,7 +151,7 @@ async fn execute(get: Get, headers: HeaderMap) -> Result<Response, ApiError> {
         agent: place(app.local.node_name().to_string().into(), None),
         ..ExecuteRequest::default()
     };
-    let consistency = context.consistency;
+    let consistency = get.named_consistency();
     let own = app.api.translates().then(|| app.api.datacenter().clone());
     let answer = app
         .api

@@ -1,6 +1,9 @@
 //! Serves the reads of the API: turns a query string into a request, and the rows into JSON.
 
+use std::time::Duration;
+
 use axum::extract::{FromRequestParts, State};
+use axum::http::header::{CACHE_CONTROL, HeaderValue};
 use axum::http::request::Parts;
 use axum::response::Response;
 
@@ -15,7 +18,7 @@ use crate::api::wire::{
 };
 use crate::api::{Answer, HealthFilter, Lookup, Read, ReadMeta, RowIter};
 use crate::metrics::GaugeGuard;
-use crate::types::{Consistency, Index, RequestContext};
+use crate::types::{CachePolicy, Consistency, Index, RequestContext};
 
 /// The name for the asked agent's own node in `?near=`.
 const OWN_NODE: &str = "_agent";
@@ -26,8 +29,7 @@ pub(crate) struct Get {
     pub(crate) context: RequestContext,
     pub(crate) query: Query,
     pub(crate) tail: String,
-    /// Whether the answer says that it comes from a cache.
-    cached: bool,
+    cache_control: Option<HeaderValue>,
 }
 
 impl FromRequestParts<Shared> for Get {
@@ -39,21 +41,39 @@ impl FromRequestParts<Shared> for Get {
             query: Query::from_request_parts(parts, app).await?,
             tail: Tail::from_request_parts(parts, app).await?.0,
             app: app.clone(),
-            cached: false,
+            cache_control: parts.headers.get(CACHE_CONTROL).cloned(),
         })
     }
 }
 
 impl Get {
-    /// Takes `?cached`. The answer is always fresh: a server's memory is a cache that has everything.
-    pub(crate) fn cacheable(self) -> Result<Self, ApiError> {
-        let cached = self.query.has("cached");
-        if cached && self.context.consistency == Consistency::Consistent {
+    /// Takes `?cached`, which lets the agent answer from memory without a leader or any server.
+    pub(crate) fn cacheable(mut self) -> Result<Self, ApiError> {
+        if !self.query.has("cached") {
+            return Ok(self);
+        }
+        if self.context.consistency == Consistency::Consistent {
             return Err(ApiError::bad_request(
                 "Cannot specify ?cached with ?consistent, conflicting semantics.",
             ));
         }
-        Ok(Self { cached, ..self })
+        let header = self
+            .cache_control
+            .as_ref()
+            .map_or(Ok(""), HeaderValue::to_str);
+        let policy = header.ok().and_then(cache_policy);
+        let policy =
+            policy.ok_or_else(|| ApiError::bad_request("Invalid Cache-Control header."))?;
+        (self.context.cache, self.context.consistency) = (Some(policy), Consistency::Stale);
+        Ok(self)
+    }
+
+    /// Gives the consistency that the response names. As in Consul, `?cached` does not change it.
+    pub(crate) fn named_consistency(&self) -> Consistency {
+        match self.context.cache {
+            Some(_) if !self.query.has("stale") => Consistency::Default,
+            _ => self.context.consistency,
+        }
     }
 
     /// Gives the rest of the path, which must name `what`.
@@ -154,12 +174,16 @@ impl Get {
 
     /// Adds the headers of a read.
     pub(crate) fn marked(&self, mut response: Response, meta: ReadMeta) -> Response {
-        reply::mark(response.headers_mut(), meta, self.context.consistency);
+        reply::mark(response.headers_mut(), meta, self.named_consistency());
         if self.app.api.translates() {
             reply::mark_translating(response.headers_mut());
         }
-        if self.cached {
-            reply::mark_cached(response.headers_mut(), meta.last_contact);
+        if self.context.cache.is_some() {
+            // A server's own state is a cache that has everything.
+            let api = &self.app.api;
+            let is_own_state = api.known_servers().is_none() && !api.is_foreign(&self.context);
+            let age = meta.cache_age.or(is_own_state.then_some(meta.last_contact));
+            reply::mark_cached(response.headers_mut(), age);
         }
         response
     }
@@ -189,6 +213,24 @@ pub(crate) async fn look_up<M: Lookup>(
         ..RequestContext::default()
     };
     Ok(Json(app.api.look_up::<M>(&context).await?))
+}
+
+/// Reads a `Cache-Control` header; `None` if an age is no number. Unknown directives are ignored.
+fn cache_policy(header: &str) -> Option<CachePolicy> {
+    let seconds = |text: &str| {
+        let seconds = text.parse::<i64>().ok()?.try_into().unwrap_or(0);
+        Some(Duration::from_secs(seconds))
+    };
+    let mut policy = CachePolicy::default();
+    for directive in header.to_ascii_lowercase().split(',').map(str::trim) {
+        match directive.split_once('=') {
+            Some(("max-age", age)) => policy.max_age = Some(seconds(age)?),
+            Some(("stale-if-error", age)) => policy.stale_if_error = seconds(age)?,
+            None if directive == "must-revalidate" => policy.max_age = Some(Duration::ZERO),
+            _ => {}
+        }
+    }
+    Some(policy)
 }
 
 /// Reads `tag`, `node-meta`, `passing`, `filter` and `near`.

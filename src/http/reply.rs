@@ -21,10 +21,13 @@ pub(crate) fn mark_translating(headers: &mut HeaderMap) {
     headers.insert(TRANSLATE, HeaderValue::from_static("true"));
 }
 
-/// Says that an answer to `?cached` is from a cache, and its age.
-pub(crate) fn mark_cached(headers: &mut HeaderMap, age: Duration) {
-    headers.insert(CACHE, HeaderValue::from_static("HIT"));
-    headers.insert(AGE, HeaderValue::from(age.as_secs()));
+/// Says whether an answer to `?cached` was in the cache, which it was if it has an `age`.
+pub(crate) fn mark_cached(headers: &mut HeaderMap, age: Option<Duration>) {
+    headers.insert(
+        CACHE,
+        HeaderValue::from_static(age.map_or("MISS", |_| "HIT")),
+    );
+    headers.extend(age.map(|age| (AGE, HeaderValue::from(age.as_secs()))));
 }
 
 /// Takes out how consistent the answer is, which reads of some groups do not say.

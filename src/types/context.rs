@@ -18,6 +18,16 @@ pub enum Consistency {
     Stale,
 }
 
+/// What a caller accepts of the agent's cache (`?cached`, with `Cache-Control`, RFC 9111 §5.2.1). As in
+/// Consul, the ages matter only for reads that no blocking query keeps current.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CachePolicy {
+    /// Age from which the servers are asked first; `None` accepts any.
+    pub max_age: Option<Duration>,
+    /// Age up to which the cache answers if they fail (RFC 5861 §4).
+    pub stale_if_error: Duration,
+}
+
 /// Carried by every call into `api`, forwarded verbatim between servers: the place where
 /// access control and other datacenters live.
 #[derive(Clone, Debug, Default)]
@@ -31,6 +41,8 @@ pub struct RequestContext {
     pub peer: Option<Arc<str>>,
     /// How fresh the answer must be.
     pub consistency: Consistency,
+    /// Lets the agent answer a read from its cache. Never forwarded.
+    pub cache: Option<CachePolicy>,
     /// Long poll: wait until the result's index is above this one; `None` does not wait.
     pub index: Option<Index>,
     /// Longest wait of a long poll.

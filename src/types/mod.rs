@@ -32,7 +32,7 @@ pub use check::{
     Check, CheckDefinition, CheckType, NODE_MAINTENANCE, SERF_HEALTH, SERVICE_DRAIN,
     SERVICE_MAINTENANCE, Status, StatusError, maintained_service,
 };
-pub use context::{Consistency, RequestContext};
+pub use context::{CachePolicy, Consistency, RequestContext};
 pub use coordinate::{Coordinate, CoordinateError};
 pub use index::Index;
 pub use member::{Member, MemberStatus};

@@ -1,6 +1,7 @@
 //! Several datacenters of real servers in one WAN pool.
 
 mod asking;
+mod cached;
 mod failover;
 mod pool;
 mod trouble;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::{Reach, Remote};
 use crate::api::methods::{catalog, health, internal};
 use crate::api::views::{
-    CONTACT_MAX, Content, Picture, PictureFuture, ReadOptions, Source, ViewKey,
+    CONTACT_MAX, CachedRead, Content, Picture, PictureFuture, ReadOptions, Source, ViewKey,
 };
 use crate::api::wire::{
     DatacenterRequest, HEARTBEAT, HeartbeatRequest, NodeRequest, QueryMeta, Rows, ServiceRequest,
@@ -65,6 +65,37 @@ impl Remote {
             ViewKey::Service(name) => self.picture_service(name, how).await,
             ViewKey::Node(name) => self.picture_node(name, how).await,
             ViewKey::Address(ip) => self.picture_owner(*ip, how).await,
+            ViewKey::Read(read) => self.picture_response(read, how).await,
+        }
+    }
+
+    async fn picture_response(
+        &self,
+        read: &CachedRead,
+        how: &ReadOptions,
+    ) -> Result<Picture, MethodError> {
+        let context = RequestContext {
+            token: read.token.clone(),
+            index: (!read.is_polled).then_some(how.index),
+            ..self.context_of(how)
+        };
+        match self
+            .ask_for_view(&context, read.method, &read.request, how)
+            .await
+        {
+            Ok(body) => Ok(empty_picture(decode(&body)?).of(Some(Content::Response(body.into())))),
+            // The token or the prepared query is gone. Its response must not outlive it.
+            Err(error)
+                if how.follows && (error.is_denied() || matches!(error, MethodError::Query(_))) =>
+            {
+                Ok(Picture {
+                    index: Index(u64::MAX),
+                    last_contact: Duration::ZERO,
+                    follows: true,
+                    content: None,
+                })
+            }
+            Err(error) => Err(error),
         }
     }
 
@@ -127,22 +158,36 @@ impl Remote {
         rows: Rows,
         how: &ReadOptions,
     ) -> Result<(Catalog, Picture), MethodError> {
-        let context = RequestContext {
+        let context = self.context_of(how);
+        let octets = self.ask_for_view(&context, method, request, how).await?;
+        let mut fragment = Fragment::translating(self.config.translates(&context));
+        let picture = empty_picture(read_answer(&octets, rows, &mut fragment)?);
+        Ok((fragment.finish(picture.index), picture))
+    }
+
+    fn context_of(&self, how: &ReadOptions) -> RequestContext {
+        RequestContext {
             datacenter: self.viewed.clone(),
             consistency: how.consistency,
             index: Some(how.index),
             deadline: Some(how.limit),
             ..RequestContext::default()
-        };
+        }
+    }
+
+    async fn ask_for_view(
+        &self,
+        context: &RequestContext,
+        method: &str,
+        request: &[u8],
+        how: &ReadOptions,
+    ) -> Result<Vec<u8>, MethodError> {
         let (caller, wait) = if how.follows {
             (&self.servers.follows, how.wait)
         } else {
             (&self.servers.calls, Duration::ZERO)
         };
-        let octets = self.ask(caller, &context, wait, method, request).await?;
-        let mut fragment = Fragment::translating(self.config.translates(&context));
-        let picture = empty_picture(read_answer(&octets, rows, &mut fragment)?);
-        Ok((fragment.finish(picture.index), picture))
+        self.ask(caller, context, wait, method, request).await
     }
 
     async fn send_heartbeat(

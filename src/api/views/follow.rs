@@ -63,13 +63,13 @@ impl Follower {
     pub(super) async fn run(mut self) {
         let mut woken = self.shared.woken.subscribe();
         let mut failures = 0_u32;
-        let is_address = matches!(self.wanted, ViewKey::Address(_));
+        let is_polled = self.wanted.is_polled();
         loop {
-            if is_address && failures == 0 {
+            if is_polled && failures == 0 {
                 tokio::time::sleep(staggered(self.shared.pace.address)).await;
             }
             woken.mark_unchanged();
-            match self.read(is_address, &mut woken).await {
+            match self.read(is_polled, &mut woken).await {
                 Outcome::Told => {
                     if self.beats && failures > 0 {
                         self.shared.woken.send_replace(());
@@ -93,7 +93,7 @@ impl Follower {
     }
 
     /// Reads once and tells what is new.
-    async fn read(&mut self, is_address: bool, woken: &mut watch::Receiver<()>) -> Outcome {
+    async fn read(&mut self, is_polled: bool, woken: &mut watch::Receiver<()>) -> Outcome {
         let pace = &self.shared.pace;
         let _place = if self.beats {
             None
@@ -133,7 +133,7 @@ impl Follower {
             }
         };
         // After a regression the keeper may have believed what is older, and must hear of this.
-        let is_news = is_address || picture.index != self.index || self.regressions > 0;
+        let is_news = is_polled || picture.index != self.index || self.regressions > 0;
         if picture.index < self.index && !(picture.follows && self.regressions >= REGRESSIONS_MAX) {
             self.regressions += u8::from(picture.follows);
         } else {

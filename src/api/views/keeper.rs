@@ -16,6 +16,7 @@ use super::budget::Budget;
 use super::follow::Follower;
 use super::held::{HoldError, ViewCatalog};
 use super::missing::{Absent, NegativeCache};
+use super::responses::{Response, Responses};
 use super::shared::{REGRESSIONS_MAX, ReadReport, Shared};
 use super::{
     CONTACT_MAX, Config, ContactCallback, Content, MethodError, Picture, Presence, ReadOptions,
@@ -102,6 +103,7 @@ pub(super) struct Keeper {
     /// Names that keep their view while they are missing. Each has a view, or is being read.
     watched: HashSet<ViewKey>,
     absent: Absent,
+    responses: Responses,
     budget: Budget,
     shared: Shared,
     told: mpsc::Receiver<ReadReport>,
@@ -172,6 +174,7 @@ impl Keeper {
             missing: NegativeCache::new(config.missing_max, config.missing_time),
             watched: HashSet::new(),
             absent: Absent::default(),
+            responses: Responses::default(),
             budget: Budget::new(config.first_per_second, config.first_max, now),
             config,
             shared,
@@ -185,9 +188,13 @@ impl Keeper {
         keeper
     }
 
-    /// Gives the number of views, and the watched names that are missing.
-    pub(super) fn published(&self) -> (Arc<AtomicUsize>, Absent) {
-        (Arc::clone(&self.shared.views), self.absent.clone())
+    /// Gives the number of views, the watched names that are missing, and the cached responses.
+    pub(super) fn published(&self) -> (Arc<AtomicUsize>, Absent, Responses) {
+        (
+            Arc::clone(&self.shared.views),
+            self.absent.clone(),
+            self.responses.clone(),
+        )
     }
 
     pub(super) async fn run(mut self, mut asked: mpsc::Receiver<Ask>) {
@@ -356,6 +363,7 @@ impl Keeper {
     /// A server has answered.
     fn contact(&mut self, last_contact: Duration) {
         self.heard_at = Some(clock::now());
+        self.responses.note_contact(last_contact);
         let is_stale = last_contact > CONTACT_MAX;
         if std::mem::replace(&mut self.was_stale, is_stale) && !is_stale {
             // Long polls may still wait at the stale server.
@@ -398,7 +406,18 @@ impl Keeper {
             (ViewKey::Address(ip), Content::Owner(owner)) => {
                 self.held.writer.set_owner(*ip, Some(owner));
             }
-            (_, Content::Service(_) | Content::Owner(_)) => {}
+            (ViewKey::Read(read), Content::Response(body)) => {
+                let current_at = now.checked_sub(picture.last_contact).unwrap_or(now);
+                self.responses.put(
+                    read,
+                    Response {
+                        body,
+                        index,
+                        current_at,
+                    },
+                );
+            }
+            (_, Content::Service(_) | Content::Owner(_) | Content::Response(_)) => {}
         }
         match self.views.get_mut(wanted) {
             Some(view) => {
@@ -476,6 +495,10 @@ impl Keeper {
                 self.held.writer.set_owner(*ip, None);
                 Ok(())
             }
+            ViewKey::Read(read) => {
+                self.responses.remove(read);
+                Ok(())
+            }
         }
     }
 
@@ -500,13 +523,21 @@ impl Keeper {
 
     /// Where the views take too much memory, the same ones go, but for the `newest`.
     fn fit_memory(&mut self, newest: &ViewKey, now: Instant) -> Result<(), HoldError> {
-        let is_full = |keeper: &Self| keeper.reader.catalog().octets() > keeper.config.octets_max;
+        // Responses have limits of their own, so that they push out no name of DNS.
+        let is_read = |key: &ViewKey| matches!(key, ViewKey::Read(_));
+        let is_full = |keeper: &Self| match newest {
+            ViewKey::Read(_) => keeper.responses.is_full(),
+            _ => keeper.reader.catalog().octets() > keeper.config.octets_max,
+        };
         if !is_full(self) {
             return Ok(());
         }
         for wanted in self.oldest_first(now).filter(|it| it != newest) {
-            if is_full(self) {
+            if is_read(&wanted) == is_read(newest) {
                 self.remove(&wanted)?;
+                if !is_full(self) {
+                    break;
+                }
             }
         }
         Ok(())
@@ -534,7 +565,8 @@ impl Keeper {
         let views = self.views.iter().filter(|(wanted, view)| {
             let most = match wanted {
                 ViewKey::Address(_) => config.address_unused_max,
-                ViewKey::Service(_) | ViewKey::Node(_) => config.unused_max,
+                ViewKey::Read(read) if !read.is_polled => config.max_response_idle,
+                _ => config.unused_max,
             };
             !is_pinned(wanted) && now - view.used > most
         });
@@ -558,6 +590,8 @@ impl Keeper {
                     slot.is_some_and(|slot| slot.take_used())
                 }
                 ViewKey::Address(ip) => dns.take_owner_used(*ip),
+                // Each use of it comes as a request.
+                ViewKey::Read(_) => false,
             };
             if used {
                 view.used = now;

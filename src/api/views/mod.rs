@@ -7,7 +7,7 @@
 //! (`follow`), until it is unused for ten minutes. What does not exist is believed for a second, in a
 //! table of its own (`missing`). One task (`keeper`) decides all of this; `held` puts the pictures
 //! that servers gave together in the catalog. The view of `consul` is always there: its `heartbeat`
-//! tells whether servers can be reached.
+//! tells whether servers can be reached. A read with `?cached` is a view too, kept in `responses`.
 //!
 //! **Invariant**: a name that is not held is called missing only after a server has said so.
 //! **Invariant**: views are bounded in number. Where there are too many, those that were not used
@@ -22,6 +22,7 @@ mod heartbeat;
 mod held;
 mod keeper;
 mod missing;
+mod responses;
 mod shared;
 mod source;
 #[cfg(test)]
@@ -44,6 +45,8 @@ use crate::types::{NodeName, ServiceName};
 pub use self::failovers::Failovers;
 use self::keeper::{Ask, Demand, Keeper};
 pub use self::missing::Absent;
+pub use self::responses::CachedRead;
+use self::responses::Responses;
 pub(super) use self::shared::READ_GAP;
 pub(super) use self::source::{CONTACT_MAX, Content, Picture, PictureFuture, ReadOptions, Source};
 
@@ -59,6 +62,20 @@ pub enum ViewKey {
     /// The owner of an address.
     #[display("address {_0}")]
     Address(IpAddr),
+    /// The response to a read of the API.
+    #[display("a cached read of {}", _0.method)]
+    Read(Arc<CachedRead>),
+}
+
+impl ViewKey {
+    /// Whether no blocking query tells its changes, so that it is read again every few seconds.
+    fn is_polled(&self) -> bool {
+        match self {
+            Self::Service(_) | Self::Node(_) => false,
+            Self::Address(_) => true,
+            Self::Read(read) => read.is_polled,
+        }
+    }
 }
 
 /// Whether something exists, as a server has said.
@@ -105,6 +122,9 @@ pub(super) struct Config {
     /// Time after which the unused view of an address is removed; it is polled meanwhile.
     #[default(Duration::from_secs(30))]
     address_unused_max: Duration,
+    /// Time after which an unused response goes, unless it is polled. As in Consul.
+    #[default(Duration::from_secs(72 * 3_600))]
+    max_response_idle: Duration,
     /// Names that are known to be missing.
     #[default(4_096)]
     missing_max: usize,
@@ -169,6 +189,7 @@ pub struct Views {
     woken: watch::Sender<()>,
     count: Arc<AtomicUsize>,
     absent: Absent,
+    pub(super) responses: Responses,
 }
 
 impl Views {
@@ -177,13 +198,14 @@ impl Views {
         let (asks, asked) = mpsc::channel(config.asks_max);
         let (woken, _) = watch::channel(());
         let keeper = Keeper::new(config, start, woken.clone(), metrics, tasks);
-        let (count, absent) = keeper.published();
+        let (count, absent, responses) = keeper.published();
         tasks.spawn(keeper.run(asked));
         Self {
             asks,
             woken,
             count,
             absent,
+            responses,
         }
     }
 

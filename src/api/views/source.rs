@@ -4,6 +4,8 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
+
 use super::ViewKey;
 use crate::api::MethodError;
 use crate::rpc::BoxFuture;
@@ -52,6 +54,8 @@ pub(in crate::api) enum Content {
     Node(Arc<Node>),
     /// The owner of an address.
     Owner(AddressOwner),
+    /// The response to a cached read, in msgpack.
+    Response(Bytes),
 }
 
 impl Picture {

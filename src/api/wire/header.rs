@@ -78,6 +78,7 @@ impl<'a> Header<'a> {
                 .try_into()
                 .ok()
                 .map(Duration::from_nanos),
+            cache: None,
             deadline: None,
             leader_only: false,
             source: Some(source.to_canonical()),

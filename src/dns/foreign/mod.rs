@@ -96,6 +96,12 @@ impl Datacenters {
             failovers: Failovers::start(api, tasks),
             tasks: tasks.clone(),
         });
+        // Weak, since the link holds the API.
+        let shared = Arc::downgrade(&self.0);
+        api.cache_foreign_reads(move |datacenter| {
+            let datacenters = shared.upgrade().map(Self);
+            Box::pin(async move { datacenters?.views(&datacenter).await })
+        });
         let list = Arc::clone(&self.0.list);
         #[expect(clippy::cast_precision_loss, reason = "a figure to be shown")]
         let count = move || {
@@ -235,6 +241,16 @@ impl Datacenters {
             }
             _ => views.want(wanted).await,
         }
+    }
+
+    /// Gives the views of a datacenter for a cached read of the API.
+    async fn views(&self, datacenter: &Datacenter) -> Option<Views> {
+        if self.is_partial() && !self.knows(datacenter.as_str().as_bytes()) {
+            self.refresh(LIST_TIME, clock::now() + LIST_TIME).await;
+        }
+        let followed = self.follow(datacenter)?;
+        followed.wanted_at.store(Some(clock::now().into()));
+        Some(followed.views.clone())
     }
 
     /// Gives the views of a known datacenter, and starts them if it has none. Not for a worker.

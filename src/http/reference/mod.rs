@@ -20,7 +20,7 @@ use crate::types::duration;
 
 /// The query parameters that several operations share.
 const PARAMETERS: &str = "\
-cached: Adds the headers `X-Cache` and `Age`. The answer is as fresh as without it.
+cached: Lets the agent answer from its cache, also while no server can be reached. Adds the headers `X-Cache` and `Age`.
 consistent: Makes the leader confirm with a quorum that it still leads.
 dc: Datacenter to ask; the agent's own by default.
 filter: Expression that selects the rows.

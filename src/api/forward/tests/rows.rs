@@ -19,7 +19,7 @@ fn shown<M: Read>(health: HealthFilter, answer: &[u8]) -> Result<Vec<Value>, Dec
     let answer = Answer {
         meta: QueryMeta::default().into(),
         method: M::new(&decode(&request)?).unwrap(),
-        source: RowSource::Forwarded(answer.to_vec()),
+        source: RowSource::Forwarded(answer.to_vec().into()),
         datacenter: "dc1".parse().unwrap(),
         grants: Arc::new(AllowAll),
         translates: false,

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use rand::seq::SliceRandom as _;
 
 use super::definition::{PreparedQuery, ServiceQuery};
@@ -82,12 +83,10 @@ impl Api {
             index: None,
             ..context.clone()
         };
-        let server = match self.route(context)? {
-            Route::Here(server) => server,
-            Route::Forward(remote) => {
-                let octets = remote.read(context, EXECUTE, &encode(request)).await?;
-                return encode_forwarded(octets, turns, encoder).await;
-            }
+        let Ok(Route::Here(server)) = self.route(context) else {
+            let (response, meta) =
+                Box::pin(self.forward_execute(context, &encode(request))).await?;
+            return encode_forwarded(response, meta, turns, encoder).await;
         };
         let (state, meta) = server.long_poll(context, &[]).await?;
         let query = resolve(&state, &request.name, &server.unreplicated::<Patterns>());
@@ -107,8 +106,41 @@ impl Api {
             Err(encoder) => {
                 let remote = RemoteRequest::new(query, request);
                 let octets = Box::pin(failover::ask_others(server, context, &remote, meta)).await?;
-                encode_forwarded(octets, turns, encoder).await
+                let meta = decode::<QueryMeta<'_>>(&octets)?.into();
+                encode_forwarded(octets.into(), meta, turns, encoder).await
             }
+        }
+    }
+
+    /// Has a server run a query, unless the caller accepts the cached result.
+    async fn forward_execute(
+        &self,
+        context: &RequestContext,
+        request: &[u8],
+    ) -> Result<(Bytes, ReadMeta), MethodError> {
+        let policy = context.cache.unwrap_or_default();
+        let mut cached = self
+            .caches
+            .read(&self.config, context, EXECUTE, request, true)
+            .await?;
+        let age = cached.as_ref().and_then(|(_, meta)| meta.cache_age);
+        let is_expired = age.zip(policy.max_age).is_some_and(|(age, max)| age >= max);
+        if let Some(fresh) = cached.take_if(|_| !is_expired) {
+            return Ok(fresh);
+        }
+        let answer = match self.route(context) {
+            Ok(Route::Forward(remote)) => remote.read(context, EXECUTE, request).await,
+            Ok(Route::Here(_)) => unreachable!("a server runs its own datacenter's queries"),
+            Err(error) => Err(error),
+        };
+        match answer {
+            Ok(response) => {
+                let meta = decode::<QueryMeta<'_>>(&response)?.into();
+                Ok((response.into(), meta))
+            }
+            Err(error) => cached
+                .filter(|_| age < Some(policy.stale_if_error))
+                .ok_or(error),
         }
     }
 
@@ -128,15 +160,14 @@ impl Api {
 
 /// Hands a result that came as octets to `encoder`.
 async fn encode_forwarded<T: Send + 'static>(
-    octets: Vec<u8>,
+    octets: Bytes,
+    meta: ReadMeta,
     turns: &Turns,
     encoder: impl FnOnce(QueryResult<'_>, ReadMeta) -> T + Send + 'static,
 ) -> Result<T, MethodError> {
     let rows = octets.len() / ROW_OCTETS;
-    let work = move || {
-        let meta = decode::<QueryMeta<'_>>(&octets)?.into();
-        Ok(encoder(decode_answer(&octets)?, meta))
-    };
+    let _reservation = turns.reserve(octets.len())?;
+    let work = move || Ok(encoder(decode_answer(&octets)?, meta));
     turns.run_for(rows, work).await?
 }
 

@@ -162,6 +162,7 @@ impl Write for Renew {
             index: state.index_of(&Sessions::scope_of(None).into()),
             known_leader: true,
             last_contact: Duration::ZERO,
+            cache_age: None,
         };
         Ok(Encoded(encode(&RenewReply {
             sessions: row.map(|row| vec![SessionRecord::new(row)]),

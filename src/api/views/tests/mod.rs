@@ -57,6 +57,7 @@ impl Servers {
             ViewKey::Node(name) => {
                 (name.as_str() == "n1").then(|| (Content::Node(Arc::new(node())), Index(1)))
             }
+            ViewKey::Read(_) => None,
             ViewKey::Address(ip) => {
                 let owner = AddressOwner::Node("n1".parse().unwrap());
                 (*ip == IpAddr::from([10, 0, 0, 1])).then_some((Content::Owner(owner), Index(1)))

@@ -1,0 +1,77 @@
+//! `?cached`: an agent goes on answering when the servers that it asked are gone.
+
+use herald::client::http::Method;
+
+use super::*;
+
+/// Gives `X-Cache`, `Age`, `X-Consul-Index` and the body of a read that must succeed.
+async fn read(agent: &Server, path: &str) -> (String, Option<u64>, u64, String) {
+    let (headers, body): (_, Value) = agent.http().read(Method::GET, path, "").await.expect(path);
+    let header = |name: &str| headers.get(name).map(|it| it.to_str().unwrap());
+    let number = |name: &str| header(name).map(|it| it.parse::<u64>().unwrap());
+    let cache = header("x-cache").unwrap().to_owned();
+    (
+        cache,
+        number("age"),
+        number("x-consul-index").unwrap(),
+        body.to_string(),
+    )
+}
+
+#[tokio::test]
+async fn cached_reads_follow_changes_and_outlast_the_servers() {
+    let (mut dc1, mut dc2) = tokio::join!(datacenter(1, 1, &[]), datacenter(2, 1, &[]));
+    join(&[&dc1, &dc2]).await;
+    let client = client(&dc1, &[]).await;
+    for (server, number) in [(&dc1.servers[0], 1), (&dc2.servers[0], 2)] {
+        put_web(server, number, "critical", Value::Null).await;
+        let query = json!({"Name": "q", "Service": {"Service": "web"}}).to_string();
+        let created = server
+            .http()
+            .read::<Value>(Method::POST, "/v1/query", query)
+            .await;
+        created.unwrap();
+    }
+    let paths = |datacenter: &str| {
+        [
+            "health/service/web",
+            "catalog/service/web",
+            "catalog/services",
+            "query/q/execute",
+        ]
+        .map(|path| format!("/v1/{path}?cached&dc={datacenter}"))
+    };
+    for (agent, datacenter) in [(&client, "dc1"), (&client, "dc2"), (&dc1.servers[0], "dc2")] {
+        for path in paths(datacenter) {
+            let (first, second) = (read(agent, &path).await, read(agent, &path).await);
+            assert_eq!(
+                (&*first.0, first.1, &*second.0),
+                ("MISS", None, "HIT"),
+                "{path}"
+            );
+        }
+    }
+
+    let [health, _, _, query] = paths("dc2");
+    let blocking = format!("{health}&index={}", read(&client, &health).await.2);
+    let change = async {
+        within(async || client.figure("herald_http_blocked_reads").await == Some(1)).await;
+        put_web(&dc2.servers[0], 2, "passing", Value::Null).await;
+    };
+    let (woken, ()) = tokio::join!(read(&client, &blocking), change);
+    assert!(woken.3.contains(r#""Status":"passing""#), "{woken:?}");
+    within(async || read(&client, &query).await.3.contains("vm2")).await;
+
+    dc2.servers[0].kill();
+    for agent in [&dc1.servers[0], &client] {
+        within(async || read(agent, &health).await.1 >= Some(3)).await;
+        for path in paths("dc2") {
+            assert_eq!(read(agent, &path).await.0, "HIT", "{path}");
+        }
+    }
+    assert_eq!(read(&client, &health).await.3, woken.3);
+    dc1.servers[0].kill();
+    for path in paths("dc1") {
+        assert!(read(&client, &path).await.3.contains("web"), "{path}");
+    }
+}
