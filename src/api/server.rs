@@ -29,6 +29,10 @@ const NEVER: Duration = Duration::from_nanos(i64::MAX.unsigned_abs());
 /// Longest wait of a read whose index is beyond the newest one.
 pub(super) const AHEAD_WAIT: Duration = Duration::from_secs(1);
 
+/// Longest wait of a stale read at a server without a leader, before jitter of as much again. Its
+/// caller may then find a server that sees changes.
+const LEADERLESS_WAIT: Duration = Duration::from_secs(10);
+
 /// Longest wait for the answer of the leader, as for a command in the log.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -105,13 +109,20 @@ impl Server {
     ///
     /// An index beyond the newest one is from before the state was made anew. That is answered at the
     /// next change or after a second, so that its client begins again.
+    ///
+    /// # Errors
+    /// [`FreshError::NoLeader`] within 2 s of this server losing the leader, unless the read is stale:
+    /// that one is answered then, without a known leader. Safe to retry.
     pub(super) async fn long_poll(
         &self,
         context: &RequestContext,
         scopes: &[Scope],
     ) -> Result<(Arc<State>, ReadMeta), FreshError> {
         let mut meta = self.refresh(context.consistency).await?;
-        let (begin, wait) = (clock::now(), self.config.jittered_wait(context));
+        let (begin, mut wait) = (clock::now(), self.config.jittered_wait(context));
+        if !meta.known_leader {
+            wait = wait.min(LEADERLESS_WAIT.mul_f64(rand::rng().random_range(1.0..2.0)));
+        }
         let mut seen = context.index.filter(|index| *index > Index::ZERO);
         loop {
             // Register before loading the state, so that no change falls between.
@@ -129,12 +140,15 @@ impl Server {
             let was_ahead = is_ahead();
             let limit = if was_ahead { AHEAD_WAIT } else { wait };
             let deadline = begin + wait.min(limit);
-            let changed = tokio::time::timeout_at(deadline, any_changed(&mut watchers)).await;
-            // A server that was only behind may have caught up meanwhile: it waits on.
-            let is_over = if was_ahead {
-                is_ahead()
-            } else {
-                changed.is_err()
+            let is_over = tokio::select! {
+                biased;
+                changed = tokio::time::timeout_at(deadline, any_changed(&mut watchers)) => {
+                    // A server that was only behind may have caught up meanwhile: it waits on.
+                    if was_ahead { is_ahead() } else { changed.is_err() }
+                }
+                // A partitioned server sees no more writes. Lock holders rely on this read to learn
+                // that their lock is gone, so it must end rather than wait.
+                () = self.raft.leader_lost(), if meta.known_leader => true,
             };
             if is_over {
                 // An answer after a long wait must be as fresh as an immediate one.
@@ -216,7 +230,7 @@ impl Server {
         if consistency != Consistency::Stale {
             self.raft.fresh(consistency).await?;
         } else if status.has_state(self.raft.id()) {
-            meta.known_leader = status.leader.is_some();
+            meta.known_leader = status.leader.is_some() && !status.leader_lost;
             meta.last_contact = status.last_contact(clock::now()).unwrap_or(NEVER);
         } else {
             // An empty state that the cluster never had is not even stale.

@@ -15,7 +15,7 @@ use super::{Exit, block_on, flags, print};
 use crate::client::http::{HttpClient, Method, RequestError};
 use crate::clock;
 
-/// Longest wait of `-watch` for a change. The loss of the leader ends no long poll.
+/// Longest wait of `-watch` for a change. A change of the voters ends no blocking query.
 const WAIT: &str = "3s";
 /// Shortest time between two reads of `-watch`.
 const PAUSE: Duration = Duration::from_secs(1);

@@ -79,7 +79,7 @@ async fn catalog_overview(get: Get) -> Result<Response, ApiError> {
 /// `GET /v1/internal/ui/overview`: Tells what is down, why and since when, and whether there is a quorum.
 ///
 /// It has at most 20 `Causes` and 200 `Troubled` services, worst first. With `stale` it needs no leader.
-/// A change of the voters alone, or the loss of the leader, ends no long poll.
+/// A change of the voters alone ends no blocking query.
 ///
 /// Answer: `Overview`.
 async fn overview(get: Get) -> Result<Response, ApiError> {

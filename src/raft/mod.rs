@@ -89,7 +89,8 @@ keys! {
         multiplier: u8 = 5 => integer("performance.raft_multiplier", 1..=10),
         /// When snapshots are made, and how much of the log stays behind them.
         compaction: Compaction => part(),
-        /// Longest time that a request waits for the cluster to have a leader.
+        /// Longest time that a request waits for the cluster to have a leader. A server that had a
+        /// leader fails reads earlier: within 2 s of losing it.
         hold: Duration = Duration::from_secs(7)
             => key("performance.rpc_hold_timeout").shown_as("RPCHoldTimeout", time),
         /// Bounds of the queue of commands.
@@ -296,6 +297,11 @@ impl Raft {
         let fresh = async move { node.fresh(consistency).await };
         let fresh = self.node.on_thread(fresh).await;
         fresh.unwrap_or(Err(FreshError::NoLeader))
+    }
+
+    /// Waits until [`Status::leader_lost`] holds.
+    pub async fn leader_lost(&self) {
+        self.node.core.leader_lost().await;
     }
 
     /// Founds the cluster with these servers as voters. A server that has a log refuses.

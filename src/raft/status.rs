@@ -59,6 +59,10 @@ pub struct Status {
     pub leader: Option<ServerId>,
     /// Where the leader takes connections.
     pub leader_address: Option<SocketAddr>,
+    /// Whether writes may be committed that this server does not see: it has been without a leader
+    /// for longer than an election takes, has applied nothing for 5 s although it is behind, or has
+    /// stopped. Reads that are not stale fail at once then.
+    pub leader_lost: bool,
     /// When this server last heard from a leader (or, leading, from a majority); `None` before the
     /// first time.
     pub heard: Option<Instant>,

@@ -46,7 +46,14 @@ impl View {
                 Ok(Some(change)) => return change,
                 Ok(None) => failures = 0,
                 Err(error) => {
-                    failures = failures.saturating_add(1);
+                    // A server without a leader refuses at once and at no cost. Backing off would
+                    // delay the changes that follow a long partition by up to a minute.
+                    let is_leaderless = error.to_string().contains("No cluster leader");
+                    failures = if is_leaderless {
+                        1
+                    } else {
+                        failures.saturating_add(1)
+                    };
                     failed(&error, pause(failures));
                     tokio::time::sleep(pause(failures)).await;
                 }

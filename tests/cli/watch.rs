@@ -208,18 +208,18 @@ async fn after_an_error_it_waits_and_goes_on_until_the_program_fails() {
     let script = Script::start(vec![
         indexed(10, "{\"a\":[]}"),
         status("500 Internal Server Error", "No cluster leader"),
+        status("500 Internal Server Error", "No cluster leader"),
         indexed(11, "{\"b\":[]}"),
     ])
     .await;
     let address = format!("-http-addr={}", script.address);
     let words = ["test $CONSUL_INDEX", "= 10"];
     let finished = herald(&[&["watch", &address, "-type=services"], &words[..]].concat()).await;
-    finished.is(
-        1,
-        "",
-        "Error querying agent: Unexpected response code: 500 (No cluster leader); trying again in \
-         1s\nError executing handler: exit status: 1\n",
-    );
+    // The pause does not grow while there is no leader.
+    let retry = "Error querying agent: Unexpected response code: 500 (No cluster leader); trying \
+                 again in 1s\n";
+    let failure = "Error executing handler: exit status: 1\n";
+    finished.is(1, "", &[retry, retry, failure].concat());
 }
 
 #[tokio::test]

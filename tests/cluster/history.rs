@@ -1,5 +1,6 @@
 //! Registers, deregisters, reads and takes locks at all servers while servers are killed, stopped, cut
-//! off, ended and started again: what clients saw must have an order (linearizability).
+//! off, ended and started again: what clients saw must have an order (linearizability), and every
+//! change must reach every watcher.
 //!
 //! The choices of clients and faults come from a seed, which is printed; how they fall together does
 //! not, so the same seed makes a similar run, not the same. To repeat one, or for a long one:
@@ -8,6 +9,8 @@
 //! HERALD_HISTORY_SEED=7 HERALD_HISTORY_SECONDS=600 \
 //!     cargo test --test suite -- --nocapture cluster::history::reads_and_changes
 //! ```
+//!
+//! `HERALD_HISTORY_PARTITION_SECONDS` makes partitions last that long, and one of them the first fault.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -23,6 +26,7 @@ use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use super::locks::{self, Locks};
+use super::watchers::Watchers;
 use crate::support::cluster::{Server, TestCluster, within};
 use crate::support::history::{
     Counts, Ending, History, Keys, Operation, assert_linearizable, client,
@@ -102,10 +106,18 @@ impl Faults {
             )
         };
         let server = &mut cluster.servers[place];
-        let what = match (self.random.random_range(0..9), network) {
+        let partition = setting("HERALD_HISTORY_PARTITION_SECONDS").map(|seconds| seconds * 1_000);
+        let is_due = partition.is_some() && self.counts.is_empty();
+        let kind = if is_due {
+            8
+        } else {
+            self.random.random_range(0..9)
+        };
+        let what = match (kind, network) {
             (7.., Some(network)) => {
                 network.cut(place, [Cut::Off, Cut::Deaf][self.random.random_range(0..2)]);
-                self.pause(1_000..2_500).await;
+                self.pause(partition.map_or(1_000..2_500, |it| it..it + 500))
+                    .await;
                 network.heal(place);
                 "cut off"
             }
@@ -197,7 +209,10 @@ async fn run(
         cluster.elects().await;
         running.set(false);
     };
-    tokio::join!(disturb, join_all(clients), join_all(contenders));
+    let watchers = Watchers::default();
+    let watch = Box::pin(watchers.run(&ips, || running.get()));
+    tokio::join!(disturb, join_all(clients), join_all(contenders), watch);
+    watchers.assert_none_slept();
     faults
 }
 

@@ -27,11 +27,11 @@ pub use self::excerpt::Excerpt;
 use self::servers::Reach;
 pub use self::servers::Servers;
 use super::error::is_lost_hop;
-use super::wire::{Header, WriteHeader, with_header};
+use super::wire::{Header, QueryMeta, WriteHeader, decode, with_header};
 use super::{Config, MethodError};
 use crate::clock;
 use crate::rpc::{CallError, Caller, CallerError};
-use crate::types::{Datacenter, Index, RequestContext};
+use crate::types::{Consistency, Datacenter, Index, RequestContext};
 
 /// Longest time for a call that does not block, the wait for a leader included.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -90,12 +90,22 @@ impl Remote {
         method: &str,
         request: &[u8],
     ) -> Result<Vec<u8>, MethodError> {
-        let (caller, wait) = if context.index.is_some_and(|index| index > Index::ZERO) {
-            (&self.servers.waits, self.config.wait(context))
-        } else {
-            (&self.servers.calls, Duration::ZERO)
+        let (servers, is_stale) = (&self.servers, context.consistency == Consistency::Stale);
+        let (caller, wait) = match context.index.filter(|index| *index > Index::ZERO) {
+            Some(_) if is_stale => (&servers.waits, self.config.wait(context)),
+            Some(_) => (&servers.fresh_waits, self.config.wait(context)),
+            None => (&servers.calls, Duration::ZERO),
         };
-        self.ask(caller, context, wait, method, request).await
+        let asked = servers.rotation.first();
+        let answer = self.ask(caller, context, wait, method, request).await?;
+        // A server without a leader sees no change, so the caller's next query goes to another one.
+        if let Some(server) = asked.filter(|_| is_stale && !wait.is_zero())
+            && servers.reach != Reach::Relayed
+            && decode::<QueryMeta<'_>>(&answer).is_ok_and(|meta| !meta.known_leader)
+        {
+            servers.rotation.failed(server);
+        }
+        Ok(answer)
     }
 
     /// Sends a read to one server, and to no other after a failure.

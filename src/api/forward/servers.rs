@@ -47,6 +47,8 @@ pub struct Servers {
     pub(super) calls: Caller,
     /// For reads that wait: they take their places for long.
     pub(super) waits: Caller,
+    /// For those of them that are not stale, in the same places.
+    pub(super) fresh_waits: Caller,
     /// For the reads that keep views current: there may be very many of them, and they must not keep
     /// those of clients waiting.
     pub(super) follows: Caller,
@@ -105,10 +107,12 @@ impl Servers {
             Reach::Wan => (Blame::NoRefusal, WAN_WAITS_MAX, FOLLOWS_MAX),
         };
         let caller = |places| Caller::new(pool.with_places(places), Arc::clone(&rotation), blame);
+        let waits = caller(waits_max);
         Self {
             reach,
             calls: caller(usual),
-            waits: caller(waits_max),
+            fresh_waits: waits.blocking(),
+            waits,
             follows: caller(follows_max),
             heartbeats_from: Arc::default(),
             has_consul: Arc::default(),

@@ -156,6 +156,13 @@ impl Core {
         drop(applied.wait_for(|applied| *applied >= index).await);
     }
 
+    /// Waits until [`Status::leader_lost`] holds.
+    pub(super) async fn leader_lost(&self) {
+        let mut status = self.status.subscribe();
+        // The sender is in `self`.
+        drop(status.wait_for(|status| status.leader_lost).await);
+    }
+
     /// Waits until the status changes, or for a short random time, so that callers do not all retry at
     /// once.
     pub(super) async fn wait_for_leader(&self) {

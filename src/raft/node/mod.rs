@@ -1,7 +1,7 @@
 //! One server's part: openraft with its log, its state machine and its thread.
 //!
-//! Owns the start and the end of all that; `observe` publishes the status, `answers` serves other
-//! servers, `reads` finds out how fresh a read must be, `change` changes the servers.
+//! Owns the start and the end of all that; `observe` publishes the status with `loss`, `answers`
+//! serves other servers, `reads` finds out how fresh a read must be, `change` changes the servers.
 //!
 //! **Invariant**: openraft runs on a thread of its own. Elections hang on its heartbeats, and a
 //! runtime that is busy with HTTP would send them late; here the scheduler of the system gives it its
@@ -9,6 +9,7 @@
 
 mod answers;
 mod change;
+mod loss;
 mod observe;
 mod reads;
 mod start;

@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use tracing::Dispatch;
 use tracing::instrument::WithSubscriber as _;
 
+use super::loss::LossDetector;
 use crate::clock;
 use crate::metrics::Metrics;
 use crate::raft::core::Core;
@@ -36,8 +37,9 @@ pub(super) fn start(core: &Core, told: ApplyProgress, metrics: &Metrics) {
         "How often another server has come to lead",
         Counter::default(),
     );
-    let observer = Observer {
+    let mut observer = Observer {
         core: core.clone(),
+        loss: LossDetector::new(core.timers),
         leader_changes,
     };
     observer.look();
@@ -100,12 +102,13 @@ fn show(status: &watch::Sender<Arc<Status>>, metrics: &Metrics) {
 
 struct Observer {
     core: Core,
+    loss: LossDetector,
     leader_changes: Counter,
 }
 
 impl Observer {
     /// Until openraft ends.
-    async fn run(self) {
+    async fn run(mut self) {
         let mut all = self.core.library.metrics();
         let mut server = self.core.library.server_metrics();
         let mut applied = self.core.applied.subscribe();
@@ -150,7 +153,7 @@ impl Observer {
     }
 
     /// Tells what openraft says of itself now. Whether it leads without being sure of it.
-    fn look(&self) -> bool {
+    fn look(&mut self) -> bool {
         let metrics = self.core.library.metrics().borrow_watched().clone();
         let status = self.status(&metrics);
         let unconfirmed = metrics.state == ServerState::Leader && !status.leads();
@@ -201,6 +204,7 @@ impl Observer {
             term: metrics.current_term,
             leader,
             leader_address: address,
+            leader_lost: false,
             heard,
             servers,
             lacking: !self.core.recall.is_whole(),
@@ -213,7 +217,8 @@ impl Observer {
 
     /// Publishes the status. Positions and contact alone wake no subscriber, except for the first
     /// position.
-    fn tell(&self, status: Status) {
+    fn tell(&mut self, mut status: Status) {
+        status.leader_lost = self.loss.update(&status, clock::now());
         self.core.status.send_if_modified(|told| {
             if status.leader != told.leader {
                 self.log_leader(&status);
@@ -222,6 +227,7 @@ impl Observer {
                 && status.term == told.term
                 && status.leader == told.leader
                 && status.leader_address == told.leader_address
+                && status.leader_lost == told.leader_lost
                 && status.servers == told.servers
                 && status.unsettled == told.unsettled
                 && status.lacking == told.lacking

@@ -15,7 +15,6 @@ use crate::types::{Consistency, Index};
 
 use super::Node;
 use crate::clock;
-use crate::raft::status::Role;
 
 /// Reads that may wait for a round.
 const WAITING_MAX: usize = 8_192;
@@ -136,15 +135,20 @@ impl Node {
                 self.core.wait_applied(index).await;
                 Ok(index)
             };
-            let round = tokio::time::timeout_at(until, round).await;
+            let round = tokio::select! {
+                biased;
+                // The hold is for elections. Where this server is cut off, others go on writing, and
+                // the caller must learn that in time to ask them, or to give up its lock.
+                () = self.core.leader_lost() => return Err(FreshError::NoLeader),
+                round = tokio::time::timeout_at(until, round) => round,
+            };
             let error = match round {
                 Ok(Ok(index)) => return Ok(index),
                 Ok(Err(error)) => error,
                 Err(_) if matches!(self.core.way(), Destination::Nowhere) => FreshError::NoLeader,
                 Err(_) => FreshError::NotReady,
             };
-            let stopped = self.core.status.borrow().role == Role::Stopped;
-            if stopped || self.core.is_full() || clock::now() >= until {
+            if self.core.is_full() || clock::now() >= until {
                 return Err(error);
             }
             self.core.wait_for_leader().await;

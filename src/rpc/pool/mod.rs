@@ -12,6 +12,7 @@
 
 mod mux;
 mod places;
+mod probe;
 
 use std::collections::HashMap;
 use std::io;
@@ -29,6 +30,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::mux::{Mux, UnderWay};
 use self::places::Places;
+use self::probe::Probe;
 use super::codec::{Budget, ValueReader};
 use super::dial::{self, dial_from};
 use super::octet;
@@ -128,6 +130,7 @@ struct Server {
     dials: AtomicU64,
     /// Held while dialling, so that callers share one dial.
     slot: tokio::sync::Mutex<Slot>,
+    probe: tokio::sync::Mutex<Probe>,
     /// It was given up.
     lost: CancellationToken,
 }
@@ -293,6 +296,7 @@ impl Inner {
             address,
             dials: AtomicU64::new(0),
             slot: tokio::sync::Mutex::default(),
+            probe: tokio::sync::Mutex::default(),
             lost: CancellationToken::new(),
         });
         servers.insert(address, Arc::clone(&server));

@@ -7,6 +7,7 @@
 //! has no leader to carry it out.
 
 use std::borrow::Cow;
+use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -162,6 +163,8 @@ pub struct Caller {
     pool: Pool,
     rotation: Arc<Rotation>,
     blame: Blame,
+    /// See [`Caller::blocking`].
+    is_blocking: bool,
 }
 
 impl Caller {
@@ -171,6 +174,18 @@ impl Caller {
             pool,
             rotation,
             blame,
+            is_blocking: false,
+        }
+    }
+
+    /// Gives a caller, with the same places, for blocking queries that must not miss a change. Such a
+    /// call breaks within 2 s of its server falling silent, and its 7 s for a leader begin when a
+    /// server first says that it has none.
+    #[must_use]
+    pub fn blocking(&self) -> Self {
+        Self {
+            is_blocking: true,
+            ..self.clone()
         }
     }
 
@@ -223,14 +238,25 @@ impl Caller {
     ) -> Result<Vec<u8>, CallerError> {
         let begin = clock::now();
         let last = deadline.checked_sub(LAST_ATTEMPT).unwrap_or(begin);
-        let hold = last.min(begin + HOLD);
+        // A server that only passes the call on has waited for a leader itself.
+        let is_deferred = self.is_blocking && self.blame != Blame::Connection;
+        let mut held_since = (!is_deferred).then_some(begin);
         let mut others = self.rotation.len().saturating_sub(1);
         loop {
             let server = self.rotation.first().ok_or(CallerError::NoServers)?;
-            let body = body();
-            let error = match self.pool.call(server, method, &body, deadline).await {
-                Ok(result) => return Ok(result),
-                Err(error) => error,
+            let (body, sent) = (body(), clock::now());
+            // Boxed, so that other calls do not carry the room for it.
+            let silent = async { Box::pin(self.pool.until_silent(server)).await };
+            let error = tokio::select! {
+                biased;
+                result = self.pool.call(server, method, &body, deadline) => match result {
+                    Ok(result) => return Ok(result),
+                    Err(error) => error,
+                },
+                () = silent, if self.is_blocking => {
+                    let text = "the server answers no ping";
+                    CallError::Broken(io::Error::new(io::ErrorKind::TimedOut, text))
+                }
             };
             if self.blame.covers(&error) {
                 self.rotation.failed(server);
@@ -238,6 +264,11 @@ impl Caller {
             let now = clock::now();
             match &error {
                 CallError::Remote(text) if text.contains(NO_LEADER) => {
+                    // No server holds a call this long without a leader: it had one in between.
+                    held_since.take_if(|_| is_deferred && now > sent + 2 * HOLD);
+                    let hold = last.min(*held_since.get_or_insert(now) + HOLD);
+                    // A dead leader refuses the connection in each round, and must not end the hold.
+                    others = self.rotation.len().saturating_sub(1);
                     let Some(pause) = pause(now, hold, rand::rng().random()) else {
                         return Err(error.into());
                     };

@@ -161,6 +161,31 @@ async fn a_call_is_repeated_until_there_is_a_leader() {
 }
 
 #[tokio::test]
+async fn a_dead_leader_does_not_end_the_wait_for_the_next_one() {
+    let server = TestServer::start().await;
+    let watched = Watched::new(&[server.address, nobody().await]);
+    assert_eq!(watched.call("Test.Elects").await.unwrap(), NOTHING);
+}
+
+#[tokio::test]
+async fn only_a_blocking_query_still_waits_for_a_leader_after_seven_seconds() {
+    for is_blocking in [false, true] {
+        let server = TestServer::start().await;
+        let usual = Watched::new(&[server.address]);
+        let caller = Caller {
+            is_blocking,
+            ..usual.caller.clone()
+        };
+        let mut call = Box::pin(caller.call("Test.Elects", NOTHING, clock::now() + 10 * HOLD));
+        assert!(futures_util::FutureExt::now_or_never(&mut call).is_none());
+        tokio::time::pause();
+        tokio::time::advance(HOLD).await;
+        tokio::time::resume();
+        assert_eq!(call.await.is_ok(), is_blocking);
+    }
+}
+
+#[tokio::test]
 async fn no_leader_is_told_within_the_deadline() {
     let (first, second) = (TestServer::start().await, TestServer::start().await);
     let watched = Watched::new(&[first.address, second.address]);

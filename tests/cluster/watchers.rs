@@ -1,0 +1,264 @@
+//! Every change reaches every watcher: a blocking query never sleeps through a committed write.
+//!
+//! [`Watchers`] records writes and blocking queries during the run of `history`. The tests below stage
+//! each way of losing a server once.
+
+use std::cell::RefCell;
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use herald::client::http::{HttpClient, Method, RequestError};
+use herald::clock;
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::support::cluster::{PATIENT, Server, TestCluster, within};
+use crate::support::network::{Cut, Network};
+
+const KEY: &str = "/v1/kv/watched";
+/// Longest time for which a query may miss a write. It is 2 s on a quiet machine; a paused process
+/// and the hold of a server that has just started add to that.
+const LAG_MAX: Duration = Duration::from_secs(8);
+/// Pause between two writes, and after a failed request.
+const PAUSE: Duration = Duration::from_millis(100);
+
+fn http(ip: Ipv4Addr, limit: Duration) -> HttpClient {
+    HttpClient::new(format!("{ip}:8500").parse().unwrap(), None, limit)
+}
+
+/// Reads the key, with a blocking query unless `index` is 0. Gives the key's modify index.
+async fn read(ip: Ipv4Addr, mode: &str, index: u64) -> Result<u64, RequestError> {
+    let path = format!("{KEY}?{mode}&index={index}&wait=60s");
+    let entries: Value = http(ip, Duration::from_secs(70)).get(&path).await?;
+    Ok(entries[0]["ModifyIndex"].as_u64().unwrap())
+}
+
+/// Writes a new value. Gives an index that is committed now, and not below that of the write.
+async fn write(ip: Ipv4Addr) -> Option<u64> {
+    let http = http(ip, Duration::from_secs(1));
+    http.put(KEY, &json!(rand::random::<u64>())).await.ok()?;
+    let entries: Value = http.get(&format!("{KEY}?consistent")).await.ok()?;
+    entries[0]["ModifyIndex"].as_u64()
+}
+
+async fn write_eventually(agent: &Server) -> u64 {
+    let mut index = None;
+    within(async || {
+        index = write(agent.client).await;
+        index.is_some()
+    })
+    .await;
+    index.unwrap()
+}
+
+/// A blocking query for an index above `index`, whatever its answer was.
+#[derive(Debug)]
+struct Query {
+    ip: Ipv4Addr,
+    index: u64,
+    sent: Instant,
+    ended: Instant,
+}
+
+/// The history of one key that is written all the time, and watched at every agent.
+#[derive(Debug, Default)]
+pub(super) struct Watchers {
+    /// Indexes of the key, each with a time at which it was committed.
+    commits: RefCell<Vec<(u64, Instant)>>,
+    queries: RefCell<Vec<Query>>,
+}
+
+impl Watchers {
+    /// Writes and watches at the agents at `ips` for as long as `goes_on`, and then until every
+    /// watcher has seen the last write.
+    pub(super) async fn run(&self, ips: &[Ipv4Addr], goes_on: impl Fn() -> bool) {
+        let last = std::cell::Cell::new(None);
+        let writer = async {
+            for ip in ips.iter().cycle() {
+                let commit = write(*ip).await.map(|index| (index, clock::now()));
+                self.commits.borrow_mut().extend(commit);
+                if let Some((index, _)) = commit.filter(|_| !goes_on()) {
+                    // One more write wakes the watchers that have seen this one already.
+                    last.set(Some(index));
+                    return within(async || write(*ip).await.is_some()).await;
+                }
+                sleep(PAUSE).await;
+            }
+        };
+        let watch = async |ip: Ipv4Addr, mode: &str| {
+            let mut index = 0;
+            while last.get().is_none_or(|last| index < last) {
+                let sent = clock::now();
+                let answer = read(ip, mode, index).await;
+                let ended = clock::now();
+                self.queries.borrow_mut().push(Query {
+                    ip,
+                    index,
+                    sent,
+                    ended,
+                });
+                match answer {
+                    Ok(newer) => index = newer,
+                    Err(_) => sleep(PAUSE).await,
+                }
+            }
+        };
+        let watchers = ips
+            .iter()
+            .flat_map(|ip| ["", "consistent"].map(|mode| watch(*ip, mode)));
+        tokio::join!(writer, join_all(watchers));
+    }
+
+    /// Demands that each query has ended, with an answer or an error, soon after a newer commit.
+    pub(super) fn assert_none_slept(self) {
+        let (commits, queries) = (self.commits.take(), self.queries.take());
+        let lag = |query: &Query| {
+            let (_, committed) = commits.iter().find(|(index, _)| *index > query.index)?;
+            let due = query.sent.max(*committed);
+            Some((query.ended.saturating_duration_since(due), query.ip))
+        };
+        let (longest, ip) = queries.iter().filter_map(lag).max().unwrap();
+        eprintln!(
+            "watchers: {} commits, {} queries, longest lag {longest:?}",
+            commits.len(),
+            queries.len()
+        );
+        assert!(longest <= LAG_MAX, "{ip} missed a write for {longest:?}");
+    }
+}
+
+/// Awaits `queries` at `agent`. Causes `fault` once the agent holds `count` blocking queries.
+async fn during<T>(
+    (agent, count): (&Server, u64),
+    queries: impl Future<Output = T>,
+    fault: impl Future<Output = ()>,
+) -> T {
+    let mut queries = Box::pin(queries);
+    let disturb = Box::pin(async {
+        within(async || agent.figure("herald_http_blocked_reads").await >= Some(count)).await;
+        fault.await;
+    });
+    let early = tokio::select! {
+        answers = &mut queries => Some(answers),
+        () = disturb => None,
+    };
+    match early {
+        Some(answers) => answers,
+        None => timeout(LAG_MAX, queries).await.expect("the queries end"),
+    }
+}
+
+#[tokio::test]
+async fn blocking_queries_end_when_their_server_loses_the_others() {
+    // A read that waits for the hold is too late.
+    let hold = r#"-hcl=performance { rpc_hold_timeout = "60s" }"#;
+    for offset in [0, 1] {
+        let mut cluster = TestCluster::start_with(3, &[PATIENT, hold]).await;
+        let place = (cluster.elects().await + offset) % 3;
+        let alone = cluster.servers.remove(place);
+        let index = write_eventually(&alone).await;
+        let stale = async {
+            let path = format!("{KEY}?stale&index={index}&wait=60s");
+            let answer = alone.http().read::<Value>(Method::GET, &path, "").await;
+            answer.unwrap().0["x-consul-knownleader"].clone()
+        };
+        let (ip, others) = (alone.client, cluster.servers.iter());
+        let queries =
+            async { tokio::join!(read(ip, "", index), read(ip, "consistent", index), stale) };
+        let freeze = async { others.for_each(|server| server.signal(Signal::SIGSTOP)) };
+        let (default, consistent, known_leader) = during((&alone, 3), queries, freeze).await;
+        // A lock holder's next attempt must not hang either.
+        let next = timeout(LAG_MAX, read(ip, "consistent", 0)).await.unwrap();
+        for answer in [default, consistent, next] {
+            let error = answer.unwrap_err().to_string();
+            assert!(error.ends_with("500 (No cluster leader)"), "{error}");
+        }
+        assert_eq!(known_leader, "false");
+    }
+}
+
+#[tokio::test]
+async fn a_client_agent_leaves_a_server_that_falls_silent() {
+    let cluster = TestCluster::patient().await;
+    let client = cluster.client_with("c", 9, &[PATIENT]);
+    // Each server is frozen once, so the one that the client agent uses is too.
+    for place in 0..3 {
+        let index = write_eventually(&client).await;
+        let fault = async {
+            cluster.servers[place].signal(Signal::SIGSTOP);
+            write_eventually(&cluster.servers[(place + 1) % 3]).await;
+        };
+        let answer = during((&client, 1), read(client.client, "", index), fault).await;
+        assert!(answer.unwrap() > index);
+        cluster.servers[place].signal(Signal::SIGCONT);
+        cluster.elects().await;
+    }
+}
+
+/// Cuts each server off from the other two in turn, while `agent` still reaches it, and demands that
+/// a blocking query at `agent` gets the next write without an error.
+async fn follows_through_partitions(network: &Network, cluster: &TestCluster, agent: &Server) {
+    let ips: Vec<_> = cluster.servers.iter().map(|server| server.ip).collect();
+    within(async || agent.put(&format!("{KEY}?dc=dc1"), &json!(0)).await.is_ok()).await;
+    for place in 0..3 {
+        let other = &cluster.servers[(place + 1) % 3];
+        let index = write_eventually(other).await;
+        cluster.same_catalogs().await;
+        let fault = async {
+            network.cut_from_raft(place, &ips);
+            write_eventually(other).await;
+        };
+        let query = read(agent.client, "dc=dc1&consistent", index);
+        assert!(during((agent, 1), query, fault).await.unwrap() > index);
+        network.heal(place);
+        cluster.elects().await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root, ip and nft"]
+async fn a_client_agent_leaves_a_server_that_has_lost_the_others() {
+    let network = Network::new("watch-client", 4);
+    let cluster = network.cluster_of(3).await;
+    follows_through_partitions(&network, &cluster, &network.client(4)).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root, ip and nft"]
+async fn another_datacenter_leaves_a_server_that_has_lost_the_others() {
+    let network = Network::new("watch-wan", 4);
+    let cluster = network.cluster_of(3).await;
+    let far = network.start(4, &["-server", "-datacenter=dc2"].map(str::to_owned));
+    let join = format!("/v1/agent/join/{}?wan=1", cluster.servers[0].ip);
+    within(async || far.put(&join, &Value::Null).await.is_ok()).await;
+    within(async || {
+        let members = far.get("/v1/agent/members?wan=1").await.unwrap();
+        members.as_array().unwrap().len() == 4
+    })
+    .await;
+    follows_through_partitions(&network, &cluster, &far).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root, ip and nft"]
+async fn every_change_reaches_every_watcher_across_a_partition() {
+    let network = Network::new("watchers", 4);
+    let cluster = network.cluster_of(3).await;
+    let client = network.client(4);
+    write_eventually(&client).await;
+    let agents = cluster.servers.iter().chain([&client]);
+    let ips: Vec<_> = agents.map(|agent| agent.client).collect();
+    let (watchers, is_healed) = (Watchers::default(), std::cell::Cell::new(false));
+    let partition = async {
+        within(async || watchers.commits.borrow().len() >= ips.len()).await;
+        let follower = (cluster.elects().await + 1) % 3;
+        network.cut(follower, Cut::Off);
+        sleep(LAG_MAX + Duration::from_secs(2)).await;
+        network.heal(follower);
+        is_healed.set(true);
+    };
+    tokio::join!(partition, watchers.run(&ips, || !is_healed.get()));
+    watchers.assert_none_slept();
+}
