@@ -28,6 +28,11 @@ pub trait Members: Send + Sync + 'static {
     fn is_silent(&self) -> bool {
         false
     }
+
+    /// Whether `member` answers a ping within a second, whatever its status is.
+    fn answers(&self, _member: &Member) -> impl Future<Output = bool> + Send {
+        async { false }
+    }
 }
 
 impl Members for Pool {
@@ -42,6 +47,9 @@ impl Members for Pool {
     }
     fn is_silent(&self) -> bool {
         Self::is_silent(self)
+    }
+    fn answers(&self, member: &Member) -> impl Future<Output = bool> + Send {
+        Self::answers(self, member)
     }
 }
 

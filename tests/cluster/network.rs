@@ -3,10 +3,11 @@
 use std::net::Ipv4Addr;
 
 use hickory_proto::op::ResponseCode;
+use serde_json::json;
 
 use crate::support::cluster::{TestCluster, within};
 use crate::support::load::Load;
-use crate::support::network::{Cut, Network};
+use crate::support::network::{Cut, Network, run};
 
 /// Extended error of an answer that may be old (RFC 8914 §4.4).
 const STALE: u16 = 3;
@@ -207,4 +208,50 @@ async fn a_client_does_not_believe_that_something_is_missing_where_nobody_leads(
     // From those who follow a leader it is believed.
     within(async || client.ask("never.service.consul A").await.code() == ResponseCode::NXDomain)
         .await;
+}
+
+#[tokio::test]
+#[ignore = "needs root, ip and nft"]
+async fn a_leader_that_returns_from_a_partition_keeps_the_sessions_of_healthy_agents() {
+    let network = Network::new("returning", 4);
+    let mut cluster = network.cluster_of(3).await;
+    let client = network.client(4);
+    let session = json!({});
+    within(async || client.put("/v1/session/create", &session).await.is_ok()).await;
+    let old = cluster.elects().await;
+    let (returning, third) = ((old + 1) % 3, (old + 2) % 3);
+    // Its log stays whole, and its gossip calls all others failed.
+    network.cut(returning, Cut::Gossip);
+    within(async || {
+        let members = cluster.servers[returning].get("/v1/agent/members").await;
+        let members = members.unwrap().as_array().unwrap().clone();
+        members.iter().filter(|it| it["Status"] == 4).count() == 3
+    })
+    .await;
+    // The third server misses a write, and so cannot win the election.
+    network.cut_from_raft(third, &[cluster.servers[old].ip]);
+    within(async || cluster.servers[old].register("ahead", WEB).await.is_ok()).await;
+    cluster.servers[old].kill();
+    network.cut(old, Cut::Off);
+    network.heal(returning);
+    // A ping, as from any member, ends the silence by which it would know that it is cut off.
+    let ping = r"printf '\0\201\245SeqNo\1' >/dev/udp/$0/8301";
+    let target = cluster.servers[returning].ip.to_string();
+    let mut words: Vec<_> = client.behind.iter().map(String::as_str).collect();
+    words.extend(["bash", "-c", ping, &target]);
+    within(async || {
+        run(&words).unwrap();
+        cluster.servers[third].leader().await == format!("{target}:8300")
+    })
+    .await;
+    // By the time that it has acted on the real failure, it would have on the others.
+    let leader = &cluster.servers[returning];
+    within(async || {
+        let path = format!("/v1/health/node/{}", cluster.servers[old].name);
+        let checks = leader.get(&path).await.unwrap_or_default();
+        checks[0]["Status"] == "critical"
+    })
+    .await;
+    let sessions = leader.get("/v1/session/list").await.unwrap();
+    assert_eq!(sessions[0]["Node"], client.name.as_str());
 }

@@ -236,6 +236,12 @@ impl Pool {
         self.shared.protocol().swim().is_silent(self.shared.now())
     }
 
+    /// Whether `member` answers a ping over TCP within a second, whatever its status is.
+    pub async fn answers(&self, member: &Member) -> bool {
+        let address = SocketAddr::new(member.address, member.port);
+        presence::answers(&self.shared, &member.name, address).await
+    }
+
     /// Subscribes to this server's verdicts on which members are reachable. A slow receiver misses
     /// the oldest.
     pub fn verdicts(&self) -> broadcast::Receiver<Verdict> {

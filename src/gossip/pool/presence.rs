@@ -66,8 +66,13 @@ async fn is_absent(shared: &Shared, name: String, address: SocketAddr) -> Option
         return None;
     }
     let _place = shared.outgoing.try_acquire().ok()?;
-    let answer = ping(shared, address, &name, 0, SILENCE).await;
-    (!matches!(answer, Some(Input::StreamAck { .. }))).then_some(name)
+    (!answers(shared, &name, address).await).then_some(name)
+}
+
+/// Whether a node of this name answers a ping at `address`.
+pub(super) async fn answers(shared: &Shared, name: &str, address: SocketAddr) -> bool {
+    let answer = ping(shared, address, name, 0, SILENCE).await;
+    matches!(answer, Some(Input::StreamAck { .. }))
 }
 
 fn candidate<'a>(node: &NodeState<'a>, tags: &'a Tags, port: u16) -> Option<Candidate<'a>> {

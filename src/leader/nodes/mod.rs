@@ -8,17 +8,20 @@
 //! **Invariant**: servers that are not of herald have no entry.
 //! **Invariant**: a node whose agent never was a member stays, whatever checks it has.
 //! **Invariant**: no member counts as failed or gone because the leader itself is, or just was, cut
-//! off from the pool.
+//! off from the pool, nor on gossip's word alone (`verify`).
 //! **Invariant**: nothing is proposed where nothing differs, and no command has more than 128
 //! operations, unless all of them belong to one node.
 
-use std::collections::BTreeSet;
+mod verify;
+
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use rand::RngExt;
 use tokio::time::Instant;
 
+use self::verify::Verifier;
 use super::config::Config;
 use super::duty::{Duty, OPERATIONS_MAX};
 use super::members::{Members, changed};
@@ -28,7 +31,7 @@ use crate::raft::{ProposeError, Raft};
 use crate::store::Refusal;
 use crate::store::catalog::{Catalog, Deregistration, NodeEntry, Operation};
 use crate::store::{Command, Outcome, Reader};
-use crate::types::{MemberStatus, NodeName, RequestContext};
+use crate::types::{Member, MemberStatus, NodeName, RequestContext};
 
 /// First pause after a failed write.
 const RETRY_MIN: Duration = Duration::from_millis(100);
@@ -39,6 +42,8 @@ const PACE: Duration = Duration::from_millis(20);
 const LAST_WORD: Duration = Duration::from_secs(5);
 /// Time between two looks while no member is heard.
 const SILENCE: Duration = Duration::from_secs(1);
+/// Time between two looks while the absence of a member is being verified.
+const VERIFY: Duration = Duration::from_millis(200);
 /// Grace time for members that this server took for dead while it was cut off. Gossip looks for those
 /// every 30 s.
 const RETURN: Duration = Duration::from_secs(35);
@@ -64,6 +69,9 @@ pub(super) struct Reconciler<M> {
     /// Names that were complained about.
     unusable: Vec<String>,
     cut_off: CutOff,
+    verifier: Verifier,
+    /// Members that gossip calls absent and this leader has not confirmed as such.
+    unconfirmed: HashSet<String>,
 }
 
 /// Whether this server is, or just was, cut off from the pool, so that it cannot judge members.
@@ -95,12 +103,15 @@ impl<M: Members> Duty for Reconciler<M> {
         // The previous leader may have known fewer members, and after a start so may this one.
         let reap_from = clock::now() + self.config.interval;
         let mut retry = RETRY_MIN;
+        self.verifier = Verifier::default();
+        self.verifier.distrust(&self.members.members());
         loop {
             changes.borrow_and_update();
             let (shortest, longest) = match self.round(clock::now() >= reap_from).await {
                 Ok(removed) => {
                     retry = RETRY_MIN;
                     let longest = match (self.cut_off.lasts(), removed) {
+                        _ if !self.unconfirmed.is_empty() => VERIFY,
                         (true, _) => SILENCE,
                         (_, true) => LAST_WORD,
                         _ => self.config.interval,
@@ -135,12 +146,35 @@ impl<M: Members> Reconciler<M> {
             raft,
             unusable: Vec::new(),
             cut_off: CutOff::default(),
+            verifier: Verifier::default(),
+            unconfirmed: HashSet::new(),
         }
+    }
+
+    /// Gives the members. Those whose absence is not confirmed have no status, which changes no node.
+    async fn verified_members(&mut self) -> Arc<[Member]> {
+        let mut members = self.members.members();
+        let unconfirmed = self.verifier.unconfirmed(&members, &self.reader.catalog());
+        if self.verifier.ping(&self.members, &unconfirmed).await {
+            // The pings took up to a second.
+            members = self.members.members();
+        }
+        let unconfirmed = self.verifier.unconfirmed(&members, &self.reader.catalog());
+        self.unconfirmed = unconfirmed.iter().map(|it| it.name.clone()).collect();
+        if !self.unconfirmed.is_empty() {
+            for member in Arc::make_mut(&mut members) {
+                if self.unconfirmed.contains(&member.name) {
+                    member.status = MemberStatus::None;
+                }
+            }
+        }
+        members
     }
 
     /// Proposes what differs; returns whether a node was removed.
     async fn round(&mut self, reap: bool) -> Result<bool, RoundError> {
-        let (mut members, state) = (self.members.members(), self.reader.catalog());
+        let mut members = self.verified_members().await;
+        let state = self.reader.catalog();
         // One of the voters is there besides this one, or it would not lead, and would be heard.
         let status = self.raft.status();
         let voters = status.servers.iter().filter(|server| server.voter);
@@ -204,7 +238,11 @@ impl<M: Members> Reconciler<M> {
     /// Proposes one command. The catalog's reason if it refused it.
     async fn write(&self, operations: &[Operation]) -> Result<Option<Refusal>, ProposeError> {
         let command = Command::new(rand::rng().random(), operations.to_vec());
-        let context = RequestContext::default();
+        // What this server has seen as the leader must not reach the log through its successor.
+        let context = RequestContext {
+            leader_only: true,
+            ..RequestContext::default()
+        };
         Ok(match self.raft.propose(&context, command).await? {
             Outcome::Applied { .. } => None,
             Outcome::Refused(refusal) => Some(refusal),

@@ -43,6 +43,9 @@ impl Members for Told {
     fn was_member(&self, name: &str) -> bool {
         !name.starts_with("copied")
     }
+    async fn answers(&self, member: &Member) -> bool {
+        member.name.starts_with("living")
+    }
 }
 
 fn client(name: &str) -> Member {
@@ -153,6 +156,52 @@ async fn every_change_of_the_members_is_followed() {
     running.stop().await;
 }
 
+fn with_status(members: &[Member], statuses: &[MemberStatus]) -> Vec<Member> {
+    let change = |(member, status): (&Member, &MemberStatus)| Member {
+        status: *status,
+        ..member.clone()
+    };
+    members.iter().zip(statuses).map(change).collect()
+}
+
+#[tokio::test]
+async fn a_rumour_of_a_failure_changes_nothing_while_the_member_answers() {
+    let members = ["living", "dead"].map(client);
+    let pool = Told::new(&members);
+    let running = running(NEVER, &pool).await;
+    running.eventually(|it| it.node("dead").is_some()).await;
+    pool.tell(&with_status(&members, &[MemberStatus::Failed; 2]));
+    let critical = |it: &Running| it.status("dead") == Some(Status::Critical);
+    running.eventually(critical).await;
+    assert_eq!(running.status("living"), Some(Status::Passing));
+    running.stop().await;
+}
+
+#[tokio::test]
+async fn a_new_leader_verifies_what_gossip_told_it_before() {
+    use MemberStatus::{Failed, Left};
+    let members = ["living1", "living2", "dead", "gone"].map(client);
+    let running = running(NEVER, &Told::new(&members)).await;
+    running.eventually(|it| it.node("gone").is_some()).await;
+    let outdated = Told::new(&with_status(&members, &[Failed, Left, Failed, Left]));
+    let (reader, began) = (running.reader.clone(), clock::now());
+    start(
+        config(NEVER),
+        outdated,
+        reader,
+        &running.raft,
+        &running.tasks,
+    );
+    running
+        .eventually(|it| it.status("dead") == Some(Status::Critical) && it.node("gone").is_none())
+        .await;
+    assert!(began.elapsed() >= Duration::from_secs(4));
+    for name in ["living1", "living2"] {
+        assert_eq!(running.status(name), Some(Status::Passing));
+    }
+    running.stop().await;
+}
+
 #[tokio::test]
 async fn what_others_change_is_put_right_without_a_change_of_members() {
     let pool = Told::new(&[client("c1")]);
@@ -209,14 +258,12 @@ async fn nothing_is_proposed_where_nothing_differs() {
 async fn a_refusal_for_one_node_does_not_hold_up_the_others() {
     let pool = Told::new(&[]);
     let running = running(NEVER, &pool).await;
-    let reconciler = Reconciler {
-        config: config(NEVER),
-        members: pool,
-        reader: running.reader.clone(),
-        raft: running.raft.clone(),
-        unusable: Vec::new(),
-        cut_off: CutOff::default(),
-    };
+    let reconciler = Reconciler::new(
+        config(NEVER),
+        pool,
+        running.reader.clone(),
+        running.raft.clone(),
+    );
     let node = |name: &str, check: Option<&str>| {
         let of_service = check.map(|service| crate::types::Check {
             service_id: Some(service.parse().unwrap()),
@@ -256,19 +303,13 @@ async fn what_could_not_be_written_is_tried_again_ever_later() {
     let counted = Counted(pool, Arc::default());
     let looks = Arc::clone(&counted.1);
     let tasks = Tasks::new();
-    let mut reconciler = Reconciler {
-        config: config(NEVER),
-        members: counted,
-        reader,
-        raft: proposer,
-        unusable: Vec::new(),
-        cut_off: CutOff::default(),
-    };
+    let mut reconciler = Reconciler::new(config(NEVER), counted, reader, proposer);
     // As one that has not noticed yet that it does not lead any more.
     tasks.spawn(async move { reconciler.lead().await });
-    // Pauses of 100 ms, 200 ms, 400 ms …: eight looks, the last one after 12.7 s.
+    // Pauses of 100 ms, 200 ms, 400 ms …: eight looks, the last one after 12.7 s. The members are
+    // also read once at the start of the leadership.
     tokio::time::sleep(Duration::from_secs(13)).await;
-    assert_eq!(looks.load(std::sync::atomic::Ordering::Relaxed), 8);
+    assert_eq!(looks.load(std::sync::atomic::Ordering::Relaxed), 1 + 8);
     assert!(tasks.stop(Duration::from_secs(10)).await);
 }
 
@@ -293,14 +334,12 @@ async fn unknown_nodes_go_only_once_the_pool_had_time_to_know_them() {
         .await;
     let (members, config) = (Told::new(&[]), config(Duration::from_millis(20)));
     let (reader, proposer) = (running.reader.clone(), running.raft.clone());
-    let mut reconciler = Reconciler {
-        config: config.clone(),
-        members: members.clone(),
-        reader: reader.clone(),
-        raft: proposer.clone(),
-        unusable: Vec::new(),
-        cut_off: CutOff::default(),
-    };
+    let mut reconciler = Reconciler::new(
+        config.clone(),
+        members.clone(),
+        reader.clone(),
+        proposer.clone(),
+    );
     reconciler.round(false).await.unwrap();
     assert!(running.node("c1").is_some());
     start(config, members, reader, &proposer, &running.tasks);
