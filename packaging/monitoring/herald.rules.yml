@@ -31,6 +31,13 @@ groups:
         annotations:
           summary: "Raft has stopped on {{ $labels.instance }}. Its log says why."
 
+      - alert: HeraldSnapshotsFail
+        expr: increase(herald_raft_snapshot_failures_total[10m]) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot write snapshots, so its Raft log grows. Its log says why."
+
       - alert: HeraldDiskFull
         expr: herald_raft_log_full == 1
         for: 1m

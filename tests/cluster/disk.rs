@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
+use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 use serde_json::json;
 
 use crate::support::cluster::{Server, TestCluster, within};
@@ -372,4 +373,41 @@ async fn a_half_written_snapshot_is_passed_over_or_refused() {
     comes_back(&mut cluster, place).await;
     load.goes_on_at(&[0, 1, 2]).await;
     load.finish(&cluster).await;
+}
+
+#[tokio::test]
+async fn a_snapshot_that_finds_no_free_descriptor_is_retried() {
+    let cluster = three_that_make_snapshots(50).await;
+    let leader = cluster.elects().await;
+    let (leader, follower) = (&cluster.servers[leader], &cluster.servers[(leader + 1) % 3]);
+    let write_until = async |holds: &dyn Fn() -> bool| {
+        within(async || {
+            for _ in 0..10 {
+                drop(leader.put("/v1/kv/k", &json!(rand::random::<u64>())).await);
+            }
+            holds()
+        })
+        .await;
+    };
+    // By then the leader has opened all its connections, and those go on working.
+    write_until(&|| newest_snapshot(follower).is_some()).await;
+    let (process, usual) = (follower.process_id(), getrlimit(Resource::Nofile));
+    let limit = |current| {
+        let (process, maximum) = (Pid::from_raw(process.cast_signed()), usual.maximum);
+        prlimit(process, Resource::Nofile, Rlimit { current, maximum }).unwrap();
+    };
+    limit(Some(0));
+    let failures = ["a snapshot has failed", "Raft has stopped"];
+    write_until(&|| failures.iter().any(|it| follower.log().contains(it))).await;
+    limit(usual.maximum);
+    assert!(!follower.log().contains("Raft has stopped"));
+    let before = newest_snapshot(follower);
+    write_until(&|| newest_snapshot(follower) > before).await;
+    assert!(follower.figure("herald_raft_snapshot_failures_total").await > Some(0));
+
+    // Nor does the loss of all snapshots stop it.
+    let directory = follower.directory.0.join("data/raft/snapshots");
+    fs::rename(&directory, directory.with_extension("lost")).unwrap();
+    write_until(&|| newest_snapshot(follower).is_some()).await;
+    cluster.same_catalogs().await;
 }

@@ -159,6 +159,11 @@ impl Server {
         self.process.take().expect("it runs").kill().unwrap();
     }
 
+    /// Gives its process id.
+    pub(crate) fn process_id(&self) -> u32 {
+        self.process.as_ref().expect("it runs").id()
+    }
+
     /// Sends a signal.
     pub(crate) fn signal(&self, signal: Signal) {
         match signal {

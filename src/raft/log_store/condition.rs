@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use nix::errno::Errno;
 use nix::sys::statvfs::statvfs;
 
 /// Whether a log can be used.
@@ -30,6 +31,13 @@ impl Condition {
 pub(in crate::raft) fn is_full(error: &io::Error) -> bool {
     use io::ErrorKind::{QuotaExceeded, StorageFull};
     matches!(error.kind(), StorageFull | QuotaExceeded)
+}
+
+/// Whether the process or the system has run out of descriptors or memory. That passes, and damages
+/// nothing.
+pub(in crate::raft) fn is_exhausted(error: &io::Error) -> bool {
+    let errno = error.raw_os_error().map(Errno::from_raw);
+    matches!(errno, Some(Errno::EMFILE | Errno::ENFILE | Errno::ENOMEM))
 }
 
 /// Octets that are free on the disk that `path` is on.

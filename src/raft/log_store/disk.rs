@@ -19,6 +19,7 @@ use crate::raft::types::{Entry, LogId};
 
 use super::claim::{Claim, FILE};
 use super::committed::{CommitFile, confirmed};
+use super::condition::is_exhausted;
 use super::error::{OpenError, classify, damaged, guarded, io_error, named, refused};
 use super::facts::{Fact, Facts};
 use super::record::{FORMAT, decode, decode_entry, encode, encode_entry, seal, unseal};
@@ -149,7 +150,11 @@ impl Disk {
             Err(redb::DatabaseError::DatabaseAlreadyOpen) => {
                 Err(named(&self.path, &io::ErrorKind::ResourceBusy.into()))
             }
-            Err(error) => Err(named(&self.path, &io_error(error))),
+            Err(error) => match io_error(error) {
+                // The path would replace the error number, by which the caller knows to retry.
+                error if is_exhausted(&error) => Err(error),
+                error => Err(named(&self.path, &error)),
+            },
         }
     }
 

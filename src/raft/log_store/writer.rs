@@ -22,7 +22,7 @@ use crate::clock;
 use crate::raft::lock;
 use crate::raft::types::{Entry, LogId, Types};
 
-use super::condition::{Condition, is_full, room};
+use super::condition::{Condition, is_exhausted, is_full, room};
 use super::disk::{Change, Disk};
 use super::facts::Fact;
 use super::record::weight;
@@ -315,6 +315,7 @@ impl Shared {
             }
             match disk.reopen() {
                 Err(error) if is_full(&error) || error.kind() == io::ErrorKind::ResourceBusy => {}
+                Err(error) if is_exhausted(&error) => {}
                 reopened => return reopened,
             }
         }

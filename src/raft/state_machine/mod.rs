@@ -35,7 +35,7 @@ use crate::types::Index;
 
 use super::lock;
 use super::log_store::is_full;
-use super::snapshots::{Image, Kept, LoadedSnapshot, write};
+use super::snapshots::{Image, ImageError, Kept, LoadedSnapshot, write};
 use super::types::{LogId, Reply, SnapshotMeta, StoredMembership, Types};
 use recovery::Position;
 use thread::{ApplyThread, CommittedEntry};
@@ -45,9 +45,11 @@ pub(super) use recovery::recover;
 
 /// Entries that are applied and published together, at most.
 const BATCH_LENGTH_MAX: usize = 512;
-/// First pause before what had no room is tried again; each further one is twice as long.
-const ROOM_PAUSE_MIN: Duration = Duration::from_secs(1);
+/// First pause before work on a snapshot is retried; each further one is twice as long.
+const RETRY_MIN: Duration = Duration::from_secs(1);
 /// Longest such pause.
+const RETRY_MAX: Duration = Duration::from_secs(10);
+/// The same on a full disk, where each attempt takes space that the log needs.
 const ROOM_PAUSE_MAX: Duration = Duration::from_secs(300);
 
 /// The progress and the metrics of the state machine.
@@ -60,6 +62,7 @@ pub(super) struct ApplyProgress {
     volume: Arc<Mutex<Volume>>,
     snapshot_seconds: Histogram,
     snapshot_octets: Arc<AtomicU64>,
+    snapshot_failures: Counter,
     commands: Counter,
     apply_seconds: Histogram,
 }
@@ -84,6 +87,11 @@ impl ApplyProgress {
                 Histogram::new(exponential_buckets(0.001, 4.0, 10)),
             ),
             snapshot_octets,
+            snapshot_failures: metrics.register(
+                "raft_snapshot_failures",
+                "Failed attempts to write or install a snapshot; each is retried",
+                Counter::default(),
+            ),
             commands: metrics.register(
                 "raft_commands_applied",
                 "Commands applied to the catalog",
@@ -220,16 +228,28 @@ impl RaftStateMachine<Types> for StateMachine {
         let load = move || {
             let (meta, state) = match kept.take_checked(&expected) {
                 Some(LoadedSnapshot { meta, state }) => (meta, state),
-                None => image.read().map_err(io::Error::other)?,
+                None => image.read().map_err(|error| match error {
+                    ImageError::Open(error) => error,
+                    error => io::Error::new(io::ErrorKind::InvalidData, error.to_string()),
+                })?,
             };
             if meta.last_log_id != expected.last_log_id {
-                return Err(io::Error::other("it is a snapshot of another position"));
+                let text = "it is a snapshot of another position";
+                return Err(io::Error::new(io::ErrorKind::InvalidData, text));
             }
             Ok((meta, state))
         };
-        let (read, state) = tokio::task::spawn_blocking(load).await??;
+        // The log already counts on this snapshot, so there is no way on if it is damaged or gone.
+        let is_fatal = |error: &io::Error| {
+            matches!(
+                error.kind(),
+                io::ErrorKind::InvalidData | io::ErrorKind::NotFound
+            )
+        };
+        let (read, state) = retry(&self.told, is_fatal, load).await?;
         let kept = self.kept.clone();
-        with_room(Arc::new(move || kept.keep(&read, snapshot.clone()))).await?;
+        let keep = move || kept.keep(&read, snapshot.clone());
+        retry(&self.told, is_fatal, keep).await?;
         let index = index_of(meta.last_log_id);
         self.thread.install(index, state).await?;
         self.applied = meta.last_log_id;
@@ -263,36 +283,45 @@ impl RaftSnapshotBuilder<Types> for Builder {
         let (meta, kept, told) = (self.meta.clone(), self.kept.clone(), self.told.clone());
         // Counted from when the picture was taken, but for what was applied since: that is little.
         told.volume().begin_snapshot();
-        let build = Arc::new(move || {
+        let build = move || {
             let start = clock::monotonic();
             kept.check_room()?;
             let image = write(&meta, &state, kept.outgoing()?)?;
-            let snapshot = kept.keep(&meta, image)?;
+            let snapshot = kept.keep(&meta, image.clone());
+            let snapshot = snapshot.inspect_err(|_| Kept::discard(&image))?;
             let octets = snapshot.octets()?;
             told.snapshot_octets.store(octets, Ordering::Relaxed);
             told.snapshot_seconds.observe(start.elapsed().as_secs_f64());
             let meta = meta.clone();
             Ok::<_, io::Error>(SnapshotOf::<Types, Image> { meta, snapshot })
-        });
-        with_room(build).await
+        };
+        // The log has everything that the snapshot would, so no failure is a reason to stop.
+        retry(&self.told, |_| false, build).await
     }
 }
 
-/// Does something with the disk, again and again while there is no room: openraft would stop for good.
-async fn with_room<T: Send + 'static>(
-    work: Arc<impl Fn() -> io::Result<T> + Send + Sync + 'static>,
+/// Runs blocking `work` until it succeeds or its error `is_fatal`: any error stops openraft for good.
+async fn retry<T: Send + 'static>(
+    progress: &ApplyProgress,
+    is_fatal: fn(&io::Error) -> bool,
+    work: impl Fn() -> io::Result<T> + Send + Sync + 'static,
 ) -> io::Result<T> {
-    let mut pause = ROOM_PAUSE_MIN;
+    let (work, mut pause) = (Arc::new(work), RETRY_MIN);
     loop {
         let work = Arc::clone(&work);
-        match tokio::task::spawn_blocking(move || work()).await? {
-            Err(error) if is_full(&error) => {
-                tracing::warn!("a snapshot waits for room: {error}");
-                tokio::time::sleep(pause).await;
-                pause = ROOM_PAUSE_MAX.min(pause * 2);
-            }
+        let error = match tokio::task::spawn_blocking(move || work()).await? {
+            Err(error) if !is_fatal(&error) => error,
             done => return done,
-        }
+        };
+        progress.snapshot_failures.inc();
+        tracing::warn!("a snapshot has failed, next attempt in {pause:?}: {error}");
+        tokio::time::sleep(pause).await;
+        let longest = if is_full(&error) {
+            ROOM_PAUSE_MAX
+        } else {
+            RETRY_MAX
+        };
+        pause = longest.min(pause * 2);
     }
 }
 

@@ -124,7 +124,8 @@ impl Kept {
         let (Some(directory), Some((_, newest))) = (&self.0.directory, self.newest()) else {
             return Ok(());
         };
-        let needed = newest.octets()? + LOG_OCTETS;
+        // If somebody has removed that file, a new snapshot is needed all the more.
+        let needed = newest.octets().unwrap_or(0) + LOG_OCTETS;
         let Ok(room) = room(directory) else {
             return Ok(());
         };
@@ -174,6 +175,7 @@ impl Kept {
         let to = match &self.0.directory {
             None => To::Memory(Vec::new()),
             Some(directory) => {
+                fs::create_dir_all(directory)?;
                 let number = self.0.number.fetch_add(1, Ordering::Relaxed);
                 let path = directory.join(format!("{number}.{PARTIAL}"));
                 To::Disk(Partial::create(path)?)
@@ -220,12 +222,16 @@ impl Kept {
     /// Keeps a whole snapshot as the newest, under its name. Blocks on the disk.
     ///
     /// # Errors
-    /// The disk is full, or fails: then it is not kept.
+    /// The disk is full, or fails: then it is not kept. Safe to retry with the same image.
     pub(in crate::raft) fn keep(&self, meta: &SnapshotMeta, image: Image) -> io::Result<Image> {
         let image = match (image, &self.0.directory) {
             (Image::Disk(path), Some(directory)) => {
                 let lasting = directory.join(name(meta));
-                fs::rename(path.as_path(), &lasting)?;
+                match fs::rename(path.as_path(), &lasting) {
+                    // An attempt before has come this far.
+                    Err(error) if error.kind() == io::ErrorKind::NotFound && lasting.exists() => {}
+                    renamed => renamed?,
+                }
                 File::open(directory)?.sync_all()?;
                 Image::Disk(Arc::new(lasting))
             }

@@ -55,6 +55,17 @@ fn two_are_kept_and_the_newest_is_loaded() {
 }
 
 #[test]
+fn keeping_a_snapshot_can_be_retried_after_its_rename() {
+    let directory = Directory::new();
+    let (kept, _) = directory.open();
+    let image = write(&meta(8), &State::default(), kept.outgoing().unwrap()).unwrap();
+    for _ in 0..2 {
+        kept.keep(&meta(8), image.clone()).unwrap();
+    }
+    assert_eq!(directory.names(), ["3-8.snapshot"]);
+}
+
+#[test]
 fn a_damaged_or_cut_one_is_passed_over() {
     for length in [0, 3, 40, 100] {
         let directory = Directory::new();
