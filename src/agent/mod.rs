@@ -296,6 +296,7 @@ async fn start_parts(
     let local = start_local(config, lan, local, &metrics, middle).await?;
     if let Some(raft) = &raft {
         datacenters::refuse_namesakes(&wan_rules, lan, raft);
+        servers::announce_stop(&membership, raft, middle);
         // Only now, or DNS would say that services of this node do not exist.
         servers::keep_fresh(config.raft.id, raft, &opened.freshness, middle);
     }

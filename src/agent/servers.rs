@@ -12,10 +12,11 @@ use crate::api::Api;
 use crate::clock;
 use crate::config::Config;
 use crate::dns::Freshness;
+use crate::gossip::membership::Membership;
 use crate::gossip::pool::Pool;
 use crate::gossip::tags;
 use crate::leader::{self, OwnServer};
-use crate::raft::{Peers, Raft, ServerId, Status};
+use crate::raft::{Peers, Raft, Role, ServerId, Status};
 use crate::rpc;
 use crate::store::Reader;
 use crate::task::Tasks;
@@ -104,6 +105,28 @@ pub(super) fn doubt_absent(
     leader::start_doubts(config, lan, reader, raft.clone(), listener.ended(), tasks);
 }
 
+/// Tags this server in its pools once its Raft has stopped. It stays alive there, so no other agent
+/// could tell. `tasks` must end before those of Raft, or an ordinary stop would count.
+pub(super) fn announce_stop(membership: &Membership, raft: &Raft, tasks: &Tasks) {
+    let (Membership { lan, wan }, mut status) = (membership.clone(), raft.status_changed());
+    tasks.spawn(async move {
+        if status.wait_for(|it| it.role == Role::Stopped).await.is_err() {
+            return;
+        }
+        for pool in std::iter::once(lan).chain(wan) {
+            let members = pool.members();
+            let Some(own) = members.iter().find(|it| it.name == pool.name()) else {
+                continue;
+            };
+            let mut own = Arc::unwrap_or_clone(Arc::clone(&own.tags));
+            own.insert(tags::RAFT_STOPPED.to_owned(), "1".to_owned());
+            if let Err(error) = pool.set_tags(own).await {
+                tracing::warn!(target: "herald::agent", "cannot tell others that Raft has stopped: {error}");
+            }
+        }
+    });
+}
+
 /// The server's place in the cluster, which it gives up when it leaves.
 pub(super) fn seat(config: &Config, raft: Option<&Raft>) -> Option<Seat> {
     raft.map(|raft| Seat {
@@ -152,7 +175,7 @@ fn tell(own: ServerId, status: &Status, freshness: &Freshness) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::{Peer, Role, Server};
+    use crate::raft::{Peer, Server};
     use crate::types::Index;
 
     fn status(role: Role, voter: bool, applied: u64) -> Status {

@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::Context;
+use anyhow::{Context, anyhow};
 use serde::Deserialize;
 
 use super::connection::Connection;
 use super::text::escape;
 use super::{Exit, block_on, flags, print};
 
-/// Shows figures of an agent, in groups.
+/// Shows figures of an agent, in groups. Fails after that if the agent is a server whose Raft has stopped,
+/// which only a restart cures: the image uses this command as its health check.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
@@ -26,11 +27,18 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let options: Options = flags::parse("info", arguments)?;
     let client = options.connection.client()?;
     let own: Own = block_on(client.get("/v1/agent/self"))?.context("Error querying agent")?;
+    let state = own.stats.get("raft").and_then(|raft| raft.get("state"));
+    let has_stopped = state.is_some_and(|state| state == "Shutdown");
     for (group, figures) in own.stats {
         print(&format!("{}:\n", escape(&group)));
         for (key, value) in figures {
             print(&format!("\t{} = {}\n", escape(&key), escape(&value)));
         }
+    }
+    if has_stopped {
+        return Err(
+            anyhow!("Raft has stopped on this server: read its log, then restart it").into(),
+        );
     }
     Ok(())
 }

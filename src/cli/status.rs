@@ -21,8 +21,8 @@ const WAIT: &str = "3s";
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Says what is down, why and since when, and whether the servers have a quorum. The exit code is 0 if
-/// all is well, 2 if something is degraded, 3 if a service is down or there is no leader, and 1 if the
-/// agent or its servers cannot be asked.
+/// all is well, 2 if something is degraded, 3 if a service is down, there is no leader or Raft has stopped on
+/// a server, and 1 if the agent or its servers cannot be asked.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]

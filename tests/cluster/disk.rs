@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 use serde_json::json;
 
+use crate::cli::herald;
 use crate::support::cluster::{Server, TestCluster, within};
 use crate::support::load::Load;
 use crate::support::network::run;
@@ -205,12 +206,31 @@ async fn a_server_whose_disk_fails_says_so_and_answers_from_memory() {
     assert_eq!(server.figure("herald_raft_stopped").await, Some(1));
     let refused = server.register("refused", [10, 0, 0, 1].into()).await;
     refused.unwrap_err();
+    let ask = async |command, ip| herald(&[command, &format!("-http-addr={ip}:8500")]).await;
+    let (stopped, other) = (server.client, cluster.servers[0].client);
+    for agent in [stopped, other] {
+        within(async || {
+            let status = ask("status", agent).await;
+            status.code == 3 && status.out.starts_with("Raft has stopped on s3: ")
+        })
+        .await;
+    }
+    // The health check of the container.
+    assert_eq!(
+        (
+            ask("info", stopped).await.code,
+            ask("info", other).await.code
+        ),
+        (1, 0)
+    );
+    let server = &mut cluster.servers[2];
     server.kill();
     server.behind.clear();
     server.start();
     cluster.elects().await;
     load.goes_on_at(&[0, 1, 2]).await;
     cluster.all_have_voters(&["s1", "s2", "s3"]).await;
+    within(async || ask("status", other).await.out.contains("3 of 3 alive")).await;
     load.finish(&cluster).await;
 }
 

@@ -1,8 +1,9 @@
 //! Writes this agent's tags, and recognises servers by theirs.
 //!
-//! Consul agents and other herald agents read these tags, so names and forms are theirs. Two are
-//! herald's own: `impl` (`herald/VERSION`) tells herald agents from others, and `cmd` tells the
-//! newest command that a server can apply. Others skip what they do not know.
+//! Consul agents and other herald agents read these tags, so names and forms are theirs. Three are
+//! herald's own: `impl` (`herald/VERSION`) tells herald agents from others, `cmd` tells the
+//! newest command that a server can apply, and [`RAFT_STOPPED`] that it applies none any more.
+//! Others skip what they do not know.
 //!
 //! **Invariant**: what others say is text until it has been read here; a member whose tags do not
 //! read as those of a server is none.
@@ -18,6 +19,9 @@ pub use server::{Build, Server};
 /// The release of the reference whose features others in a pool may count on; what follows the
 /// colon says whose build it is.
 pub const BUILD: &str = "1.8.7:herald";
+
+/// The tag of a server whose Raft has stopped after an error. It goes with a restart.
+pub const RAFT_STOPPED: &str = "raft_stopped";
 
 /// That release alone, as in `1.8.7`.
 pub fn release() -> &'static str {

@@ -220,7 +220,15 @@ impl<'a> Overview<'a> {
         } = self.services;
         let lost_voters = self.voters.all - self.voters.alive;
         let warning = |text| (Status::Warning, format!("No service is down, but {text}"));
-        if self.leader.is_empty() {
+        let stopped = self.servers.iter().filter(|server| server.has_stopped);
+        let stopped = stopped.map(|server| &server.name).join(", ");
+        if !stopped.is_empty() {
+            let advice = "read the log there, then restart the agent";
+            (
+                Status::Critical,
+                format!("Raft has stopped on {stopped}: {advice}"),
+            )
+        } else if self.leader.is_empty() {
             (
                 Status::Critical,
                 "No leader: writes wait, DNS goes on".to_owned(),

@@ -13,6 +13,8 @@ record! {
         "Address" address: String,
         "Leader" leads: bool,
         "Alive" is_alive: bool,
+        // Such a server is a live member, but does not count as alive here: it cannot vote.
+        "RaftStopped" has_stopped: bool => omit_zero,
     }
 }
 
@@ -33,16 +35,23 @@ impl Api {
             self.look_up::<Voters>(context).await?
         };
         let servers: Vec<_> = members.iter().filter_map(tags::Server::of).collect();
+        let stopped = members.iter().filter(|member| {
+            member.status == MemberStatus::Alive && member.tags.contains_key(tags::RAFT_STOPPED)
+        });
+        let stopped: Vec<_> = stopped.map(|member| &member.name).collect();
         let voter = |address: String| {
             let same = servers
                 .iter()
                 .filter(|it| it.address.to_string() == address);
             // A machine that got another name is two members.
             let server = same.max_by_key(|it| it.status == MemberStatus::Alive);
+            let has_stopped = server.is_some_and(|it| stopped.contains(&&it.name));
             Voter {
                 name: server.map_or(&address, |it| &it.name).clone(),
                 leads: address == leader,
-                is_alive: server.map_or(is_foreign, |it| it.status == MemberStatus::Alive),
+                is_alive: !has_stopped
+                    && server.map_or(is_foreign, |it| it.status == MemberStatus::Alive),
+                has_stopped,
                 address,
             }
         };
