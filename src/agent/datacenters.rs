@@ -1,7 +1,5 @@
 //! Tells DNS which datacenters the WAN pool knows, and that pool which servers are this cluster's.
 
-use std::time::Duration;
-
 use crate::api::Api;
 use crate::dns::Datacenters;
 use crate::gossip::admission::Wan;
@@ -9,19 +7,13 @@ use crate::gossip::pool::Pool;
 use crate::raft::Raft;
 use crate::task::Tasks;
 
-/// Longest time between two looks at the list: a datacenter from before the start goes without an event.
-const LOOK: Duration = Duration::from_secs(60);
-
 /// Keeps the DNS of a server told of the datacenters, from now on.
 pub(super) fn follow(datacenters: &Datacenters, api: &Api, wan: &Pool, tasks: &Tasks) {
     let (datacenters, api, mut changed) = (datacenters.clone(), api.clone(), wan.members_changed());
     let tell = move || datacenters.set(api.datacenters().unwrap_or_default());
     tell();
     tasks.spawn(async move {
-        while !matches!(
-            tokio::time::timeout(LOOK, changed.changed()).await,
-            Ok(Err(_))
-        ) {
+        while changed.changed().await.is_ok() {
             tell();
         }
     });

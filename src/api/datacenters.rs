@@ -1,16 +1,14 @@
 //! Knows the other datacenters, and their servers, from the WAN pool.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use itertools::Itertools as _;
-use tokio::time::Instant;
 
 use super::forward::{Remote, Servers};
 use super::{Config, MethodError, RemoteError};
-use crate::clock;
 use crate::gossip::pool::Pool;
 use crate::gossip::tags;
 use crate::metrics::Metrics;
@@ -18,8 +16,6 @@ use crate::rpc::PoolConfig;
 use crate::task::Tasks;
 use crate::types::{Consistency, Datacenter, Member, MemberStatus};
 
-/// Longest time after a start for which a datacenter is known only because it was known before.
-const REMEMBERED: Duration = Duration::from_secs(300);
 /// Datacenters count as equally far if their distances differ by this, and a fifth, at most.
 const SAME_DISTANCE: Duration = Duration::from_millis(5);
 
@@ -31,7 +27,6 @@ pub(super) struct Wan {
     calls: PoolConfig,
     metrics: Metrics,
     tasks: Tasks,
-    started: Instant,
     routes: Mutex<Routes>,
 }
 
@@ -40,8 +35,6 @@ pub(super) struct Wan {
 struct Routes {
     members: Arc<[Member]>,
     peers: BTreeMap<Datacenter, Peer>,
-    /// See [`Wan::remembered`].
-    remembered: BTreeSet<Datacenter>,
 }
 
 /// Another datacenter. One that is gone has no addresses, and stays while something uses it.
@@ -67,21 +60,13 @@ impl Wan {
         tasks: &Tasks,
     ) -> Arc<Self> {
         let mut changed = pool.members_changed();
-        let names = pool.remembered().iter();
-        let routes = Routes {
-            remembered: names
-                .filter_map(|name| name.rsplit_once('.')?.1.parse().ok())
-                .collect(),
-            ..Routes::default()
-        };
         let wan = Arc::new(Self {
             pool,
             config,
             calls,
             metrics: metrics.clone(),
             tasks: tasks.clone(),
-            started: clock::now(),
-            routes: Mutex::new(routes),
+            routes: Mutex::default(),
         });
         let followed = Arc::clone(&wan);
         tasks.spawn(async move {
@@ -100,9 +85,17 @@ impl Wan {
             .peers
             .get(datacenter)
             .map(|it| Arc::clone(&it.remote));
+        let is_of_it = |member: &Member| {
+            is_listed(member)
+                && member
+                    .tags
+                    .get("dc")
+                    .is_some_and(|it| it == datacenter.as_str())
+        };
         match remote {
             Some(remote) if remote.known() > 0 => Ok(remote),
-            _ if self.remembered().contains(datacenter) => {
+            // A snapshot from before an upgrade names servers, but not their ports.
+            _ if self.pool.members().iter().any(is_of_it) => {
                 let text = "Remote DC has no server currently reachable";
                 Err(RemoteError::Unavailable(text.to_owned()).into())
             }
@@ -122,24 +115,12 @@ impl Wan {
         self.calls.tls.is_some()
     }
 
-    /// Lists the datacenters from before the start of which the pool has not heard since. Their names
-    /// must not get NXDOMAIN while it rejoins.
-    pub(super) fn remembered(&self) -> Vec<Datacenter> {
-        if clock::now() > self.started + REMEMBERED {
-            return Vec::new();
-        }
-        self.routes().remembered.iter().cloned().collect()
-    }
-
     /// Gives the routes, brought in line with the pool: a datacenter that is listed can be asked.
     fn routes(&self) -> MutexGuard<'_, Routes> {
         let mut routes = self.routes.lock().unwrap_or_else(PoisonError::into_inner);
         let members = self.pool.members();
         if Arc::ptr_eq(&routes.members, &members) {
             return routes;
-        }
-        for server in members.iter().filter_map(tags::Server::of) {
-            routes.remembered.remove(&server.datacenter);
         }
         let mut found = addresses(&members);
         found.remove(&self.config.datacenter);

@@ -7,7 +7,6 @@ use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::Duration;
 
-use itertools::Itertools as _;
 use rand::RngExt;
 
 use super::capacity::Capacity;
@@ -100,9 +99,7 @@ impl Server {
         let Some(pool) = self.wan() else {
             return vec![local];
         };
-        let mut known = in_order(local, &pool.members(), |name| pool.round_trip(name));
-        known.extend(self.across.iter().flat_map(|wan| wan.remembered()));
-        known.into_iter().unique().collect()
+        in_order(local, &pool.members(), |name| pool.round_trip(name))
     }
 
     /// Gives the state once the index of `scopes` is above `context.index`, or the wait is over.

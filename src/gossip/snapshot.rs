@@ -2,7 +2,8 @@
 //!
 //! Text, one line for each thing that became known, in the format that serf agents keep, so that
 //! the file of a replaced agent serves on: `alive: NAME ADDRESS`, `not-alive: NAME`, `clock: N`,
-//! `event-clock: N`, `query-clock: N`, `leave`. What else is there, and a line that a crash has
+//! `event-clock: N`, `query-clock: N`, `leave`. The WAN pool adds `member: [NAME, MEMBER]` in JSON,
+//! with `null` for one that is gone. What else is there, and a line that a crash has
 //! torn, says nothing. Lines are appended and reach the disk within half a second; a file that
 //! has grown too long is written anew beside the old one and takes its place.
 
@@ -17,7 +18,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use super::serf::{LamportTime, Memory, SavedState};
+use super::serf::{LamportTime, Memory, SavedMember, SavedState};
 use super::swim::Name;
 
 /// Octets that a file may have before it is written anew, at least.
@@ -44,6 +45,7 @@ pub(crate) struct Snapshot {
 #[derive(Debug, Default)]
 struct PendingRecords {
     members: HashMap<Name, Option<SocketAddr>>,
+    saved: HashMap<String, Option<SavedMember>>,
     clocks: Clocks,
     leave: bool,
 }
@@ -118,7 +120,9 @@ impl Store {
         self.file.write_all(lines.as_bytes())?;
         self.file.sync_data()?;
         self.octets += u64::try_from(lines.len()).unwrap_or(READ_OCTETS_MAX);
-        let members = u64::try_from(self.known.alive.len()).unwrap_or(u64::MAX);
+        // A line with tags is about four times as long.
+        let members = self.known.alive.len() + 4 * self.known.members.len();
+        let members = u64::try_from(members).unwrap_or(u64::MAX);
         if self.octets > COMPACT_OCTETS_MIN.max(members.saturating_mul(COMPACT_OCTETS_EACH)) {
             self.compact()?;
         }
@@ -150,7 +154,8 @@ impl SavedState {
     fn lines(&self) -> String {
         let members = self.alive.iter().map(|(name, at)| (name, Some(*at)));
         let clocks = [self.clock, self.event_clock, self.query_clock];
-        lines(members, clocks.map(Some))
+        let saved = self.members.iter().map(|(name, it)| (name, Some(it)));
+        saved_lines(saved) + &lines(members, clocks.map(Some))
     }
 
     /// Applies the lines of a file.
@@ -171,6 +176,14 @@ impl SavedState {
             match what {
                 "alive" => self.read_alive(value),
                 "not-alive" => drop(self.alive.remove(value)),
+                "member" => match serde_json::from_str::<(String, Option<SavedMember>)>(value) {
+                    Ok((name, Some(member))) => drop(self.members.insert(name, member)),
+                    Ok((name, None)) => {
+                        self.members.remove(&name);
+                        self.alive.remove(name.as_str());
+                    }
+                    Err(_) => {}
+                },
                 "clock" => self.clock = value.parse().unwrap_or(self.clock),
                 "event-clock" => self.event_clock = value.parse().unwrap_or(self.event_clock),
                 "query-clock" => self.query_clock = value.parse().unwrap_or(self.query_clock),
@@ -194,7 +207,8 @@ impl PendingRecords {
     fn lines(&self) -> String {
         let members = self.members.iter().map(|(name, at)| (name, *at));
         let clocks = [self.clocks.member, self.clocks.event, self.clocks.query];
-        lines(members, clocks) + if self.leave { "leave\n" } else { "" }
+        let saved = self.saved.iter().map(|(name, it)| (name, it.as_ref()));
+        saved_lines(saved) + &lines(members, clocks) + if self.leave { "leave\n" } else { "" }
     }
 }
 
@@ -212,7 +226,20 @@ fn lines<'a>(
     members.chain(clocks).collect()
 }
 
+fn saved_lines<'a>(members: impl Iterator<Item = (&'a String, Option<&'a SavedMember>)>) -> String {
+    let records = members.filter_map(|member| serde_json::to_string(&member).ok());
+    records
+        .map(|record| ["member: ", &record, "\n"].concat())
+        .collect()
+}
+
 impl Snapshot {
+    /// Keeps all that is known of a member, or forgets it. Never waits, like [`Snapshot::remember`].
+    pub(crate) fn save(&self, name: &str, member: Option<SavedMember>) {
+        self.lock().saved.insert(name.to_owned(), member);
+        self.woken.notify_one();
+    }
+
     /// Keeps one thing. Never waits; it is on the disk within half a second.
     pub(crate) fn remember(&self, memory: Memory) {
         let mut pending = self.lock();
@@ -312,6 +339,7 @@ mod tests {
     fn all() -> PendingRecords {
         PendingRecords {
             members: [("a".into(), Some(at("10.0.0.1:8301"))), ("b".into(), None)].into(),
+            saved: HashMap::new(),
             clocks: Clocks {
                 member: Some(5),
                 event: Some(6),
@@ -340,6 +368,7 @@ mod tests {
                 clock: 3,
                 event_clock: 4,
                 query_clock: 5,
+                ..SavedState::default()
             }
         );
     }

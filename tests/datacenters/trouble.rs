@@ -125,3 +125,90 @@ async fn followed_names_outlive_their_datacenter_and_others_fail_without_nxdomai
     dc1.elects().await;
     assert_eq!(told(&dc1.servers[0], NAMES[0]).await, "SERVFAIL EDE22");
 }
+
+/// Lists the WAN members that `server` calls failed.
+async fn failed(server: &Server) -> Vec<String> {
+    let members = server.get("/v1/agent/members?wan=1").await.unwrap();
+    let members = members.as_array().unwrap().iter();
+    let failed = members.filter(|member| member["Status"] == 4);
+    failed
+        .map(|it| it["Name"].as_str().unwrap().to_owned())
+        .collect()
+}
+
+async fn restart(cluster: &mut TestCluster) {
+    cluster.servers[0].terminate().await;
+    cluster.servers[0].start();
+    cluster.elects().await;
+}
+
+/// Starts two datacenters, and kills the second one. Returns once the first one calls it failed.
+async fn one_of_two_failed() -> (TestCluster, TestCluster) {
+    let quick = [r#"-hcl=gossip_wan { probe_interval = "200ms" probe_timeout = "100ms" }"#];
+    let (dc1, mut dc2) = tokio::join!(datacenter(1, 1, &quick), datacenter(2, 1, &quick));
+    join(&[&dc1, &dc2]).await;
+    put_web(&dc2.servers[0], 2, "passing", Value::Null).await;
+    dc2.servers[0].terminate().await;
+    within(async || failed(&dc1.servers[0]).await == ["s21.dc2"]).await;
+    (dc1, dc2)
+}
+
+#[tokio::test]
+async fn a_failed_datacenter_outlives_restarts_until_it_is_forced_to_leave() {
+    let (mut dc1, _dc2) = one_of_two_failed().await;
+    for _ in 0..2 {
+        restart(&mut dc1).await;
+        assert_eq!(told(&dc1.servers[0], NAMES[0]).await, "SERVFAIL EDE22");
+        assert_eq!(failed(&dc1.servers[0]).await, ["s21.dc2"]);
+    }
+    let force = "/v1/agent/force-leave/s21.dc2?wan=1";
+    dc1.servers[0].put(force, &Value::Null).await.unwrap();
+    restart(&mut dc1).await;
+    // Just after the election the answer is still marked as stale.
+    within(async || told(&dc1.servers[0], NAMES[0]).await == "NXDOMAIN").await;
+}
+
+#[tokio::test]
+async fn the_wan_heals_after_both_sides_have_restarted_apart() {
+    let (mut dc1, mut dc2) = one_of_two_failed().await;
+    dc1.servers[0].terminate().await;
+    dc2.servers[0].start();
+    dc2.elects().await;
+    within(async || failed(&dc2.servers[0]).await == ["s11.dc1"]).await;
+    restart(&mut dc2).await;
+    dc1.servers[0].start();
+    dc1.elects().await;
+    within(async || told(&dc1.servers[0], NAMES[0]).await == "NOERROR 10.2.0.1").await;
+    within(async || failed(&dc2.servers[0]).await.is_empty()).await;
+}
+
+#[tokio::test]
+async fn saved_members_expire_and_a_file_without_tags_still_names_its_datacenters() {
+    let mut dc1 = datacenter(1, 1, &[]).await;
+    let server = &mut dc1.servers[0];
+    server.terminate().await;
+    let saved = |datacenter: &str, hours: u64| {
+        let member = json!({"address": "127.0.0.1:1", "tags": {"dc": datacenter},
+            "versions": [1, 5, 2, 2, 5, 4],
+            "failed_at": herald::clock::since_epoch().as_secs() - hours * 3_600});
+        format!("member: {}\n", json!([format!("s.{datacenter}"), member]))
+    };
+    let lines = [
+        saved("recent", 71),
+        saved("expired", 73),
+        "alive: s.bare 127.0.0.1:1\n".to_owned(),
+    ];
+    server
+        .directory
+        .write("data/serf/remote.snapshot", &lines.concat());
+    server.start();
+    dc1.elects().await;
+    let server = &dc1.servers[0];
+    within(async || failed(server).await == ["s.bare", "s.recent"]).await;
+    let error = refusal(server, "/v1/catalog/nodes?dc=bare").await;
+    assert!(error.contains("no server currently reachable"), "{error}");
+    assert_eq!(
+        told(server, "web.service.bare.consul A").await,
+        "SERVFAIL EDE22"
+    );
+}

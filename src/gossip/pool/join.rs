@@ -7,12 +7,14 @@ use std::time::Duration;
 use rand::RngExt;
 
 use super::Pool;
-use super::config::is_allowed;
+use super::config::{Scope, is_allowed};
 use super::exchange::{look, push_pull};
 use super::outgoing::JoinFailure;
 use super::shared::Shared;
 use crate::gossip::serf::SavedState;
+use crate::gossip::swim::Name;
 use crate::gossip::transport::resolve;
+use crate::types::{Member, MemberStatus};
 
 /// Shortest pause before a busy agent is tried again.
 const BUSY_PAUSE: Duration = Duration::from_millis(750);
@@ -85,10 +87,16 @@ async fn join_one(shared: &Shared, to: SocketAddr, ignore_old: bool) -> Result<(
     push_pull(shared, to, true, ignore_old).await
 }
 
-/// Joins those that were there before the restart, one after the other until one answers.
+/// Joins those that were there before the restart, one after the other until one answers. The WAN
+/// pool goes on with all that are still failed then: the first may know no more than its own datacenter.
 pub(super) async fn rejoin(shared: Arc<Shared>, remembered: SavedState) {
-    for (name, address) in remembered.alive {
-        if name == shared.name {
+    let saved = remembered.members.into_iter();
+    let failed = saved.filter(|(name, _)| !remembered.alive.contains_key(name.as_str()));
+    let failed: Vec<(Name, _)> = failed.map(|(name, it)| (name.into(), it.address)).collect();
+    for (name, address) in remembered.alive.into_iter().chain(failed) {
+        let is_failed = |it: &Member| *it.name == *name && it.status == MemberStatus::Failed;
+        let is_wanted = shared.scope == Scope::Lan || shared.members.load().iter().any(is_failed);
+        if name == shared.name || !is_wanted {
             continue;
         }
         let pool = shared.scope.as_str();
@@ -96,7 +104,9 @@ pub(super) async fn rejoin(shared: Arc<Shared>, remembered: SavedState) {
         match join_one(&shared, address, false).await {
             Ok(()) => {
                 tracing::info!(pool, "rejoined the pool through {name} at {address}");
-                return;
+                if shared.scope == Scope::Lan {
+                    return;
+                }
             }
             Err(error) => {
                 tracing::info!(

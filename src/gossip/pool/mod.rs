@@ -221,11 +221,6 @@ impl Pool {
         Some(self.coordinate().distance(&self.coordinate_of(name)?))
     }
 
-    /// Names the members that were alive when this agent stopped last.
-    pub fn remembered(&self) -> &[String] {
-        &self.shared.remembered
-    }
-
     /// Whether this name is known as that of a former member.
     pub fn was_member(&self, name: &str) -> bool {
         self.shared.protocol().was_member(name)

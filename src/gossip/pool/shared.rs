@@ -97,8 +97,6 @@ pub(super) struct Shared {
     pub(super) address: SocketAddr,
     /// Name of this node.
     pub(super) name: Name,
-    /// The members that were alive when this agent stopped last.
-    pub(super) remembered: Vec<String>,
     pub(super) admission: Arc<dyn Admission>,
     pub(super) allowed: Vec<Network>,
     /// Time for all I/O of a stream.

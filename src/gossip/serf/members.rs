@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::{LamportTime, Tags, meta};
 use crate::gossip::actions::Time;
@@ -24,6 +25,8 @@ pub(super) struct Record {
     pub(super) status_time: LamportTime,
     /// When it failed or left.
     pub(super) gone: Time,
+    /// For how long it had been failed at `gone`, which cannot lie before this agent's start.
+    pub(super) failed_before: Duration,
 }
 
 /// The effect of a leave intent.
@@ -50,6 +53,7 @@ impl Record {
             status: MemberStatus::Alive,
             status_time: 0,
             gone: Time::ZERO,
+            failed_before: Duration::ZERO,
         }
     }
 
@@ -191,6 +195,7 @@ impl Members {
         self.change(name, |record| {
             record.status = MemberStatus::Alive;
             record.gone = Time::ZERO;
+            record.failed_before = Duration::ZERO;
         });
     }
 
@@ -226,6 +231,15 @@ impl Members {
         *self.addresses.entry(node.address).or_default() += 1;
         self.records.insert(node.name.clone(), Record::new(node));
         displaced
+    }
+
+    /// Adds a member that has been failed for `failed_for`, unless it is known or the table is full.
+    pub(super) fn restore(&mut self, node: &Node, now: Time, failed_for: Duration) {
+        if self.records.len() < self.limit && self.get(&node.name).is_none() {
+            self.create(node);
+            self.die(&node.name, now);
+            self.change(&node.name, |record| record.failed_before = failed_for);
+        }
     }
 
     /// Records the node id of a member that has joined. Returns another live member with that id.

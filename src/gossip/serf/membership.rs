@@ -274,8 +274,9 @@ impl Layer {
                 let gone = now.saturating_sub(record.gone);
                 match record.status {
                     MemberStatus::Failed => {
-                        gone > meta::reconnect_timeout(&record.tags)
-                            .map_or(limit, |own| own.min(limit))
+                        gone.saturating_add(record.failed_before)
+                            > meta::reconnect_timeout(&record.tags)
+                                .map_or(limit, |own| own.min(limit))
                     }
                     MemberStatus::Left => gone > tombstone && record.name != self.name,
                     _ => false,

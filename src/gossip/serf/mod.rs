@@ -27,12 +27,13 @@ mod talk;
 mod tests;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 pub use super::node::Tags;
 pub use super::notice::{Change, KeyOperation, LamportTime, Memory, Notice, QueryId, UserEvent};
 pub use config::Config;
 pub use internal::KeyAnswerError;
-pub use model::{Input, KeyAnswer, Outcome, Own, Query, SavedState, SerfError};
+pub use model::{Input, KeyAnswer, Outcome, Own, Query, SavedMember, SavedState, SerfError};
 
 use self::layer::Layer;
 use self::members::Record;
@@ -76,6 +77,23 @@ impl Serf {
         // The layers draw from generators of their own: neither moves the other's.
         let swim = Swim::new(swim, node, seed.rotate_left(32), now);
         Ok(Self { swim, layer })
+    }
+
+    /// Adds a member from before a restart as one that has been failed for `failed_for`. Like any
+    /// failed member it is tried again until `reconnect_timeout`, and can be forced to leave.
+    pub fn restore(&mut self, now: Time, name: &str, saved: &SavedMember, failed_for: Duration) {
+        let Ok(meta) = encode_tags(&saved.tags) else {
+            return;
+        };
+        let node = Node {
+            name: name.into(),
+            address: saved.address,
+            meta,
+            versions: Versions(saved.versions),
+        };
+        self.layer.members.restore(&node, now, failed_for);
+        // Its time may have run out while this agent was down.
+        self.layer.reap_due = now;
     }
 
     /// Takes one input; what is to be done is appended to `actions`.

@@ -140,11 +140,26 @@ pub struct Own {
     pub tags: Tags,
 }
 
+/// A member as it is kept across a restart.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct SavedMember {
+    /// Its gossip address.
+    pub address: SocketAddr,
+    /// Its tags.
+    pub tags: Tags,
+    /// Its protocol versions.
+    pub versions: [u8; 6],
+    /// When it failed, in seconds since 1970; `None` if it was alive.
+    pub failed_at: Option<u64>,
+}
+
 /// Members and clocks from before a restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SavedState {
     /// Members that were alive, with their addresses.
     pub alive: BTreeMap<Name, SocketAddr>,
+    /// Members that were alive or failed, in a pool that keeps both across a restart.
+    pub members: BTreeMap<String, SavedMember>,
     /// The clock of members.
     pub clock: LamportTime,
     /// The clock of events; older ones are not told again.

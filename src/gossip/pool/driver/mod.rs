@@ -7,6 +7,7 @@
 
 mod commands;
 mod notices;
+mod saved;
 
 use std::collections::HashMap;
 use std::io;
@@ -123,18 +124,21 @@ impl Driver {
         let sockets = bind(address).map_err(|source| StartError::Bind { address, source })?;
         let (address, listener) = (sockets.address, sockets.listener);
         warn_of_plain_text(&config);
-        let remembered = store.as_ref().map(Store::remembered).unwrap_or_default();
+        let mut remembered = store.as_ref().map(Store::remembered).unwrap_or_default();
         let (streams_max, keyring_file) = (config.streams_max, config.keyring_file.clone());
         let (commands, waiting) = mpsc::channel(COMMANDS_MAX);
         let (keys, operations) = mpsc::channel(keys::WAITING_MAX);
         let keyring = Arc::new(ArcSwapOption::from_pointee(config.keyring.clone()));
         let codec = Codec::new(config.wire.clone(), Arc::clone(&keyring));
-        let serf = make_protocol(&config, address, &admission, &remembered, codec.overhead())?;
+        let mut serf = make_protocol(&config, address, &admission, &remembered, codec.overhead())?;
+        let snapshot = Arc::new(Snapshot::default());
+        if config.scope == Scope::Wan {
+            saved::restore(&mut serf, &mut remembered, &snapshot);
+        }
         let shared = Arc::new(Shared {
             scope: config.scope,
             address,
             name: config.own.name,
-            remembered: remembered.alive.keys().map(ToString::to_string).collect(),
             admission,
             allowed: config.allowed,
             stream_deadline: config.swim.stream_deadline,
@@ -153,7 +157,7 @@ impl Driver {
             started: clock::now(),
             serf: Mutex::new(serf),
         });
-        let snapshot = store.map(|store| keep(&shared, store));
+        let snapshot = store.map(|store| keep(&shared, snapshot, store));
         shared.spawn(serve::accept(Arc::clone(&shared), listener, streams_max));
         shared.spawn(keys::work(Arc::clone(&shared), keyring_file, operations));
         shared.spawn(join::rejoin(Arc::clone(&shared), remembered));
@@ -433,8 +437,7 @@ fn warn_of_plain_text(config: &Config) {
 }
 
 /// Has what the protocol remembers written to `store` until the pool closes.
-fn keep(shared: &Shared, store: Store) -> Arc<Snapshot> {
-    let snapshot = Arc::new(Snapshot::default());
+fn keep(shared: &Shared, snapshot: Arc<Snapshot>, store: Store) -> Arc<Snapshot> {
     let write = snapshot.clone().write(store, shared.closing.clone());
     shared.tasks.spawn_draining(write);
     snapshot

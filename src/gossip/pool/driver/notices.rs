@@ -11,7 +11,10 @@ impl Driver {
     pub(super) fn notice(&mut self, protocol: &mut Serf, notice: Notice) {
         let pool = self.shared.scope.as_str();
         match notice {
-            Notice::Member(change, member) => tell_of_member(pool, change, &member),
+            Notice::Member(change, member) => {
+                tell_of_member(pool, change, &member);
+                self.save(change, &member);
+            }
             // There may be no subscriber.
             Notice::Event(event) => drop(self.shared.events.send(event)),
             Notice::Verdict(verdict) => drop(self.shared.verdicts.send(verdict)),
