@@ -103,6 +103,8 @@ pub struct QueryCall {
     agent: String,
     /// Whether the result is to be as new as the leader's state.
     fresh: bool,
+    /// Whether a stale result will do if there is no fresh one.
+    allow_stale: bool,
 }
 
 impl QueryCall {
@@ -114,6 +116,7 @@ impl QueryCall {
             datacenter: settings.datacenter.clone(),
             agent,
             fresh,
+            allow_stale: settings.allow_stale,
         }
     }
 }
@@ -235,10 +238,12 @@ impl Upstream {
                 }
                 Err(LookupMiss::Datacenters) => return Err(Code::NotReady),
                 Err(LookupMiss::Foreign(name)) => known.ask(datacenters, name, far).await,
-                // Half of the time is kept for a stale result.
+                // Half of the time is kept for a stale result, if that is allowed. Otherwise all of it
+                // is needed: a failover spends a second on a silent datacenter.
                 Err(LookupMiss::Query(call)) if call.fresh => {
                     let now = clock::now();
-                    match self.run(&call, now + (far - now) / 2).await {
+                    let attempts = if call.allow_stale { 2 } else { 1 };
+                    match self.run(&call, now + (far - now) / attempts).await {
                         Ok(result) => (known.has_run_query, known.query) = (true, result),
                         Err(_) => known.leader = Leader::Lost,
                     }

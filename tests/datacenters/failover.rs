@@ -152,3 +152,38 @@ async fn a_prepared_query_asks_one_datacenter_after_the_other() {
     put_web(&dc1.servers[0], 1, "passing", Value::Null).await;
     assert_eq!(run().await, "1 in dc1 after 0");
 }
+
+#[tokio::test]
+async fn without_stale_answers_a_failover_passes_over_a_datacenter_that_has_just_failed() {
+    let strict = ["-hcl=dns_config { allow_stale = false }"];
+    let all = tokio::join!(
+        datacenter(1, 1, &strict),
+        datacenter(2, 1, &[]),
+        datacenter(3, 1, &[])
+    );
+    let (dc1, mut dc2, dc3) = all;
+    join(&[&dc1, &dc2, &dc3]).await;
+    let (server, client) = (&dc1.servers[0], client(&dc1, &strict).await);
+    put_web(server, 1, "critical", json!({"dns-failover": "dc2,dc3"})).await;
+    put_web(&dc2.servers[0], 2, "passing", Value::Null).await;
+    put_web(&dc3.servers[0], 3, "passing", Value::Null).await;
+    let failover = json!({"Datacenters": ["dc2", "dc3"]});
+    let query = json!({"Name": "q", "Service": {"Service": "web", "Failover": failover}});
+    let http = server.http();
+    http.write(Method::POST, "/v1/query", &query).await.unwrap();
+    let (name, query) = ("web.service.consul A", "q.query.consul A");
+    for agent in [server, &client] {
+        within(async || told(agent, name).await == "NOERROR 10.2.0.1").await;
+    }
+    dc2.servers[0].signal(nix::sys::signal::Signal::SIGSTOP);
+    let frozen = tokio::join!(
+        told(server, name),
+        told(&client, name),
+        told(&client, query)
+    );
+    assert_eq!(<[String; 3]>::from(frozen), ["NOERROR 10.3.0.1"; 3]);
+    dc2.servers[0].kill();
+    for agent in [server, &client] {
+        assert_eq!(told(agent, name).await, "NOERROR 10.3.0.1");
+    }
+}

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use super::{Exchange, STALE_AFTER};
-use crate::dns::behind::{ForeignName, LookupMiss, UpstreamFacts};
+use crate::dns::behind::{ForeignName, Leader, LookupMiss, UpstreamFacts};
 use crate::dns::edns::Code;
 use crate::dns::foreign::{Lookup, Site, Sites};
 use crate::dns::handler::Reply;
@@ -172,6 +172,11 @@ impl Exchange<'_> {
             tools: there,
         } = site;
         let known = self.known.map(|known| known.of(&followed.datacenter));
+        // Its views are of no use without its leader, and their SERVFAIL would end the failover.
+        if is_failover && !settings.allow_stale && known.is_some_and(|it| it.leader == Leader::Lost)
+        {
+            return Attempt::Unreachable;
+        }
         there.begin(
             buffer.get(..self.received.length).unwrap_or_default(),
             known,
