@@ -67,6 +67,16 @@ pub struct ReadMeta {
     pub cache_age: Option<Duration>,
 }
 
+impl ReadMeta {
+    /// That of an answer from a server that has no state, and has never heard from a leader.
+    pub(crate) const UNHEARD: Self = Self {
+        index: Index(1),
+        known_leader: false,
+        last_contact: NEVER,
+        cache_age: None,
+    };
+}
+
 impl Server {
     /// Gives this server's one `T`. A group of methods keeps there what is not replicated, such as
     /// writes that wait for a batch.

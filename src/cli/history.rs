@@ -11,11 +11,12 @@ use super::connection::{Connection, ServerRead, parameter, with_query};
 use super::table::{row, table};
 use super::text::{Format, to_the_second};
 use super::{Exit, block_on, flags, print};
+use crate::client::http::Method;
 use crate::clock;
 use crate::types::duration::{self, Span};
 
 /// Lists the newest changes of status, registration, membership and leadership, oldest first. The servers
-/// keep 10,000. Times are in UTC.
+/// keep 10,000. Times are in UTC. The read is always stale, so that it needs no leader.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
@@ -59,7 +60,15 @@ struct Change {
 pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let options: Options = flags::parse("history", arguments)?;
     let (client, error) = (options.connection.client()?, "Error reading the history");
-    let answer: Value = block_on(client.get(&options.path()))?.context(error)?;
+    let path = options.path();
+    let (headers, answer) =
+        block_on(client.read::<Value>(Method::GET, &path, ""))?.context(error)?;
+    if headers
+        .get("x-consul-knownleader")
+        .is_some_and(|it| it == "false")
+    {
+        eprintln!("The server has no leader: changes since it lost it are missing.");
+    }
     if let Format::Json = options.format {
         print(&format!("{answer:#}\n"));
         return Ok(());
@@ -104,8 +113,8 @@ impl Options {
             parameter("kind", self.kind.as_slice()),
             parameter("since", self.since.map(time).as_slice()),
             parameter("until", self.until.map(time).as_slice()),
-            vec![format!("limit={}", self.limit)],
-            self.read.parameters(),
+            vec![format!("limit={}", self.limit), "stale=".to_owned()],
+            self.read.datacenter(),
         ];
         with_query("/v1/internal/ui/history", &parameters.concat())
     }

@@ -48,6 +48,16 @@ struct Overview {
     cause_count: usize,
     causes: Vec<Cause>,
     troubled: Vec<Service>,
+    #[serde(default)]
+    failing_over: Vec<Failover>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Failover {
+    name: String,
+    datacenters: String,
+    answered_by: Option<String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -154,7 +164,17 @@ fn describe_error(error: &RequestError, format: Format) -> String {
 fn describe(answer: &Value, format: Format) -> Result<(Overview, String)> {
     let overview = Overview::deserialize(answer).context("Error reading the status")?;
     let text = match format {
-        Format::Text => overview.summary() + &overview.causes() + &overview.services(),
+        // Before the bootstrap there is nothing to count.
+        Format::Text if overview.servers.is_empty() => {
+            escape(&overview.headline).to_string() + "\n"
+        }
+        Format::Text => [
+            overview.summary(),
+            overview.causes(),
+            overview.services(),
+            overview.failovers(),
+        ]
+        .concat(),
         Format::Json => format!("{answer:#}\n"),
     };
     Ok((overview, text))
@@ -169,16 +189,21 @@ impl Overview {
             ..
         } = self.services;
         let (instances, nodes) = (&self.instances, &self.nodes);
+        // Without a leader, the health in the catalog stands still. Nodes are known by gossip.
+        let (instances, age) = if self.leader.is_empty() {
+            let down = instances.all.saturating_sub(instances.up);
+            let age = ", when there last was a leader";
+            (format!("{down} down, {} in all{age}", instances.all), age)
+        } else {
+            (format!("{} of {} up", instances.up, instances.all), "")
+        };
         let mut rows = vec![
             row!["Servers:", self.quorum()],
             row![
                 "Services:",
-                format!("{down} down, {degraded} degraded, {all} in all")
+                format!("{down} down, {degraded} degraded, {all} in all{age}")
             ],
-            row![
-                "Instances:",
-                format!("{} of {} up", instances.up, instances.all)
-            ],
+            row!["Instances:", instances],
             row![
                 "Nodes:",
                 format!(
@@ -194,8 +219,8 @@ impl Overview {
                 "DNS and stale reads, with the state shown here"
             ]);
             rows.push(row![
-                "Waits:",
-                "registrations, changes of health, keys, locks"
+                "Fails:",
+                "writes and other reads: catalog, keys, sessions, locks"
             ]);
         }
         format!("{}\n\n{}", escape(&self.headline), table(&rows))
@@ -247,6 +272,21 @@ impl Overview {
         });
         let all = self.services.down.saturating_add(self.services.degraded);
         section(row!["Service", "State", "Up", "Since", "Why"], rows, all)
+    }
+
+    fn failovers(&self) -> String {
+        let rows = self.failing_over.iter().map(|it| {
+            row![
+                it.name,
+                it.answered_by.as_deref().unwrap_or("none"),
+                it.datacenters
+            ]
+        });
+        section(
+            row!["Failing over", "Answered by", "Datacenters"],
+            rows,
+            self.failing_over.len(),
+        )
     }
 }
 

@@ -8,13 +8,15 @@ use super::json;
 use super::read::Get;
 use super::reply::without_consistency;
 use super::routes::Routes;
-use crate::api::RowIter;
 use crate::api::methods::console::{
     CatalogSummary, GetOverview, HistoryRequest, ListChanges, ListLocks, ListNodes, ListServices,
-    ServiceSummary,
+    Overview, ServiceSummary,
 };
 use crate::api::methods::internal::{NodeDump, NodeInfo, ServiceDump};
-use crate::api::wire::{DatacenterRequest, ServiceDumpRequest};
+use crate::api::methods::status::Peers;
+use crate::api::wire::{DatacenterRequest, ServiceDumpRequest, decode, encode};
+use crate::api::{MethodError, ReadMeta, RowIter};
+use crate::types::{Consistency, MemberStatus};
 
 /// Adds the paths of this group.
 pub(crate) fn routes(routes: Routes) -> Routes {
@@ -78,21 +80,51 @@ async fn catalog_overview(get: Get) -> Result<Response, ApiError> {
 
 /// `GET /v1/internal/ui/overview`: Tells what is down, why and since when, and whether there is a quorum.
 ///
-/// It has at most 20 `Causes` and 200 `Troubled` services, worst first. With `stale` it needs no leader.
+/// It has at most 20 `Causes` and 200 `Troubled` services, worst first. With `stale` it needs no leader,
+/// and answers at once before the bootstrap.
 /// A change of the voters alone ends no blocking query.
 ///
 /// Answer: `Overview`.
 async fn overview(get: Get) -> Result<Response, ApiError> {
+    let (app, context) = (&get.app, &get.context);
+    let datacenter = context.datacenter.as_ref().unwrap_or(app.api.datacenter());
+    let members = || app.control.members(app.api.is_foreign(context));
+    let respond = |overview: &Overview<'_>, meta| {
+        Ok(get.marked(json::body_response(json::to_vec(overview)?), meta))
+    };
+    if context.consistency == Consistency::Stale {
+        // Before the bootstrap there is not even a stale state, and a read would wait for a leader.
+        let peers = app.api.look_up::<Peers>(context).await;
+        if peers.map_err(ApiError::of_read)?.is_empty() {
+            return respond(
+                &Overview::before_bootstrap(datacenter, &members()),
+                ReadMeta::UNHEARD,
+            );
+        }
+    }
     let answer = get
         .read::<GetOverview>(&DatacenterRequest::default())
         .await?;
-    let (app, context) = (&get.app, &get.context);
-    let members = app.control.members(app.api.is_foreign(context));
+    // The row borrows from the state, which must not be held while other servers are asked.
+    let meta = answer.meta;
+    let row = answer.encode(&app.turns, |mut rows| {
+        encode(&rows.next().unwrap_or_default())
+    });
+    let row = row.await.map_err(ApiError::of_read)?;
+    let mut overview: Overview<'_> = decode(&row).map_err(MethodError::from)?;
+    app.api
+        .find_answering(context, &mut overview.failing_over)
+        .await;
+    let members = members();
     let voters = app.api.voters(context, &members).await?;
-    let encode = |mut rows: RowIter<'_, GetOverview>| {
-        json::to_vec(&rows.next().map(|row| row.with_voters(voters))).map(json::body_response)
-    };
-    get.respond(answer, encode).await
+    let failed = members.iter().filter(|member| {
+        let is_here = member
+            .tags
+            .get("dc")
+            .is_some_and(|it| it == datacenter.as_str());
+        is_here && member.status == MemberStatus::Failed
+    });
+    respond(&overview.with_voters(voters, failed.count() as u64), meta)
 }
 
 /// `GET /v1/internal/ui/overview/services`: Lists each service with its instances that are up, and a reason.

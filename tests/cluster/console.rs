@@ -70,6 +70,7 @@ async fn status_tells_the_quorum_and_needs_no_leader() {
             .contains("3 of 3 alive, quorum is 2")
     })
     .await;
+    within(async || status(&client).await.1.contains("Nodes:      4 of 4 up")).await;
     for place in [1, 2] {
         cluster.servers[place].kill();
     }
@@ -78,10 +79,31 @@ async fn status_tells_the_quorum_and_needs_no_leader() {
             let (code, text) = status(agent).await;
             let quorum = "1 of 3 alive, quorum is 2, no leader; not alive: s2, s3";
             code == 3
-                && text.starts_with("No leader: writes wait, DNS goes on\n")
+                && text.starts_with("No leader: writes fail, DNS goes on\n")
                 && text.contains(quorum)
+                && text.contains("Nodes:      2 of 4 up")
+                && !text.contains("3 of 3")
+                && text.contains("Fails:      writes")
                 && text.contains("Works:      DNS and stale reads")
         })
         .await;
+        let history = herald(&["history", &format!("-http-addr={}:8500", agent.client)]).await;
+        assert_eq!(history.code, 0, "{history:?}");
+        assert!(
+            history.out.contains("s2") && history.err.contains("no leader"),
+            "{history:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn status_counts_the_servers_before_the_bootstrap() {
+    let mut cluster = TestCluster::empty();
+    cluster.add(1, &["-bootstrap-expect=3"]);
+    let client = cluster.client("c", 9);
+    for agent in [&cluster.servers[0], &client] {
+        within(async || agent.get("/v1/status/peers").await.is_ok()).await;
+        let expected = "No cluster yet: waiting for 3 servers, 1 here\n";
+        assert_eq!(status(agent).await, (3, expected.to_owned()));
     }
 }

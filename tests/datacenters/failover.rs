@@ -43,6 +43,16 @@ async fn a_name_fails_over_and_back_without_a_failed_lookup() {
     put_web(&dc2.servers[0], 2, "passing", Value::Null).await;
     moves_to(agents, 2).await;
     for agent in agents {
+        let address = format!("-http-addr={}:8500", agent.client);
+        let status = crate::cli::herald(&["status", &address]).await.out;
+        assert!(
+            status.starts_with("web is down here; dc2 answers for web\n"),
+            "{status}"
+        );
+        assert!(
+            status.ends_with("web           dc2          dc9,dc2,dc3\n"),
+            "{status}"
+        );
         assert_eq!(
             told(agent, "_web._v1.service.consul SRV").await,
             "NOERROR 1 1 80 vm2.node.dc2.consul."
@@ -79,7 +89,7 @@ async fn a_name_fails_over_and_back_without_a_failed_lookup() {
     let overview = client.get("/v1/internal/ui/overview").await.unwrap();
     assert_eq!(
         overview["FailingOver"],
-        json!([{"Name": "web", "Datacenters": "dc9,dc2,dc3"}])
+        json!([{"Name": "web", "Datacenters": "dc9,dc2,dc3", "AnsweredBy": "dc2"}])
     );
     dc2.servers[0].kill();
     moves_to(agents, 3).await;

@@ -1,18 +1,28 @@
 //! `Internal.Failovers`: tells client agents which names fail over, and to where.
 
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
 use crate::api::method::{Read, Row};
+use crate::api::methods::health::ServiceNodes;
 use crate::api::methods::redact::reads_service;
-use crate::api::wire::{DatacenterRequest, Text, record};
-use crate::api::{Grants, MethodError};
+use crate::api::wire::{DatacenterRequest, ServiceRequest, Text, record};
+use crate::api::{Api, Grants, HealthFilter, MethodError};
 use crate::store::failover::Failovers;
 use crate::store::{Scope, State};
-use crate::types::{Datacenter, Failover};
+use crate::types::{Consistency, Datacenter, Failover, RequestContext};
+
+/// Longest wait for one datacenter, as DNS has it.
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 record! {
     /// A service in lower case, and the datacenters that answer its name while it has no instance up.
     FailoverRecord<'a> {
         "Name" name: Text<'a>,
         "Datacenters" datacenters: Text<'a>,
+        // The first of them that has an instance up. Only the overview tells it.
+        "AnsweredBy" answered_by: String [later] => omit_zero,
     }
 }
 
@@ -21,6 +31,7 @@ impl<'a> FailoverRecord<'a> {
         Self {
             name: name.into(),
             datacenters: failover.to_string().into(),
+            answered_by: String::new(),
         }
     }
 }
@@ -28,6 +39,53 @@ impl<'a> FailoverRecord<'a> {
 impl Row for FailoverRecord<'_> {
     fn redact(&mut self, grants: &dyn Grants) -> bool {
         reads_service(grants, &self.name)
+    }
+}
+
+impl Api {
+    /// Fills in which datacenter answers each of these names now, if any does within a second.
+    pub(crate) async fn find_answering(
+        &self,
+        caller: &RequestContext,
+        names: &mut [FailoverRecord<'_>],
+    ) {
+        let mut searches = Vec::new();
+        for name in names {
+            searches.push(async move {
+                let datacenters = name.datacenters.split(',').filter_map(|it| it.parse().ok());
+                let mut reads = Vec::new();
+                for datacenter in datacenters.collect::<Vec<Datacenter>>() {
+                    reads.push(self.if_it_answers(caller, &name.name, datacenter));
+                }
+                let first = join_all(reads).await.into_iter().flatten().next();
+                name.answered_by = first.map(|it| it.to_string()).unwrap_or_default();
+            });
+        }
+        join_all(searches).await;
+    }
+
+    /// Gives `datacenter` back if it has an instance of `service` that DNS would answer.
+    async fn if_it_answers(
+        &self,
+        caller: &RequestContext,
+        service: &str,
+        datacenter: Datacenter,
+    ) -> Option<Datacenter> {
+        let context = RequestContext {
+            token: caller.token.clone(),
+            datacenter: Some(datacenter.clone()),
+            consistency: Consistency::Stale,
+            deadline: Some(TIMEOUT),
+            ..RequestContext::default()
+        };
+        let request = ServiceRequest {
+            service_name: service.into(),
+            health_filter: HealthFilter::NotCritical as i64,
+            ..ServiceRequest::default()
+        };
+        let answer = self.read::<ServiceNodes>(&context, &request).await.ok()?;
+        let has_instance = answer.encode_now(|mut rows| rows.next().is_some()).ok()?;
+        has_instance.then_some(datacenter)
     }
 }
 

@@ -243,7 +243,7 @@ impl Observer {
         let Some(leader) = status.leader else {
             // A stop is logged elsewhere, and a server that leaves is not told of leaders any more.
             if status.role != Role::Stopped && !self.core.leaving.load(Ordering::Relaxed) {
-                tracing::warn!("no server leads, term {term}: writes wait, DNS goes on");
+                tracing::warn!("no server leads, term {term}: writes fail, DNS goes on");
             }
             return;
         };

@@ -14,7 +14,5 @@ pub(crate) use self::health::{ListLocks, ListNodes, ListServices};
 #[cfg(test)]
 pub(crate) use self::health::{LockHolder, NodeHealth};
 pub(crate) use self::history::{HistoryRequest, ListChanges};
-pub(crate) use self::overview::GetOverview;
-#[cfg(test)]
-pub(crate) use self::overview::Overview;
+pub(crate) use self::overview::{GetOverview, Overview};
 pub(crate) use self::summaries::{CatalogSummary, ServiceSummary};

@@ -16,10 +16,11 @@ use crate::api::methods::failover::FailoverRecord;
 use crate::api::methods::redact::{reads_node, reads_service};
 use crate::api::wire::{DatacenterRequest, Text, record};
 use crate::api::{Grants, MethodError};
+use crate::gossip::tags;
 use crate::store::catalog::Catalog;
 use crate::store::{Scope, State};
 use crate::types::excerpt::head;
-use crate::types::{Datacenter, SERVERS_SERVICE, ServiceName, Status};
+use crate::types::{Datacenter, Member, MemberStatus, SERVERS_SERVICE, ServiceName, Status};
 
 const CAUSES_MAX: usize = 20;
 const TROUBLED_MAX: usize = 200;
@@ -198,8 +199,28 @@ impl<'a> Overview<'a> {
         }
     }
 
-    /// Adds the servers, and says in one line how the datacenter is.
-    pub(crate) fn with_voters(mut self, servers: Vec<Voter>) -> Self {
+    /// Describes a datacenter whose servers have no cluster yet, from the `members` that gossip has.
+    pub(crate) fn before_bootstrap(datacenter: &Datacenter, members: &[Member]) -> Self {
+        let servers = members.iter().filter_map(tags::Server::of);
+        let servers =
+            servers.filter(|it| it.datacenter == *datacenter && it.status == MemberStatus::Alive);
+        let expects = servers.map(|server| u64::from(server.expect)).collect_vec();
+        let (here, expected) = (count(&expects), expects.iter().copied().max().unwrap_or(0));
+        let headline = if here < expected {
+            format!("No cluster yet: waiting for {expected} servers, {here} here")
+        } else {
+            "No cluster yet: the log of the server says what it waits for".to_owned()
+        };
+        Self {
+            headline,
+            status: Status::Critical.as_str().into(),
+            ..Self::default()
+        }
+    }
+
+    /// Adds the servers, and says in one line how the datacenter is. `failed` counts the members of
+    /// the datacenter that gossip has lost.
+    pub(crate) fn with_voters(mut self, servers: Vec<Voter>, failed: u64) -> Self {
         let leader = servers.iter().find(|server| server.leads);
         self.leader = leader.map(|it| it.name.clone()).unwrap_or_default();
         self.voters = VoterCounts {
@@ -207,6 +228,10 @@ impl<'a> Overview<'a> {
             all: count(&servers),
         };
         self.servers = servers;
+        if self.leader.is_empty() {
+            // Only a leader writes failures to the catalog.
+            self.nodes.down = self.nodes.down.max(failed).min(self.nodes.all);
+        }
         let (status, headline) = self.verdict();
         (self.status, self.headline) = (status.as_str().into(), headline);
         self
@@ -231,10 +256,11 @@ impl<'a> Overview<'a> {
         } else if self.leader.is_empty() {
             (
                 Status::Critical,
-                "No leader: writes wait, DNS goes on".to_owned(),
+                "No leader: writes fail, DNS goes on".to_owned(),
             )
         } else if down > 0 {
-            (Status::Critical, format!("{} down", self.down_services()))
+            let (down, elsewhere) = (self.down_services(), self.answered_elsewhere());
+            (Status::Critical, format!("{down} down{elsewhere}"))
         } else if lost_voters > 0 {
             warning(format!("{} not alive", several_are(lost_voters, "server")))
         } else if degraded > 0 {
@@ -248,6 +274,21 @@ impl<'a> Overview<'a> {
             (Status::Passing, "Nothing is registered yet".to_owned())
         } else {
             (Status::Passing, format!("All {all} services are well"))
+        }
+    }
+
+    /// Goes on after "down": ` here; dc2 answers for web`. Empty if no name has failed over.
+    fn answered_elsewhere(&self) -> String {
+        let answered = self
+            .failing_over
+            .iter()
+            .filter(|it| !it.answered_by.is_empty());
+        let mut clauses = answered
+            .take(NAMED_MAX)
+            .map(|it| format!("{} answers for {}", it.answered_by, it.name));
+        match clauses.join(", ") {
+            none if none.is_empty() => none,
+            clauses => format!(" here; {clauses}"),
         }
     }
 

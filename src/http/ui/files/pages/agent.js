@@ -75,6 +75,7 @@ export function clusterPage(visit) {
 function quorum(overview) {
   if (!overview) return { title: "Cluster" };
   const { Alive, All } = overview.Voters;
+  if (All === 0) return { title: overview.Headline, status: "critical" };
   const spare = Alive - (Math.floor(All / 2) + 1);
   const outlook = spare < 0 ? `${-spare} more must come back` : spare === 0 ? "no other may fail" : `${spare} may fail`;
   if (All === 1) return { title: "One server: there is no spare", status: overview.Leader ? "" : "critical" };

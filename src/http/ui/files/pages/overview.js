@@ -43,7 +43,10 @@ const summary = ({ Voters, Leader, Services, Instances, Nodes }) =>
       link("cluster", "", `${Voters.Alive} of ${several(Voters.All, "server")}`),
       Leader && `leader ${Leader}`,
       link("services", "", several(Services.All, "service")),
-      `${grouped(Instances.Up)} of ${several(Instances.All, "instance")} up`,
+      // Without a leader nobody records that an instance fails.
+      Leader
+        ? `${grouped(Instances.Up)} of ${several(Instances.All, "instance")} up`
+        : several(Instances.All, "instance"),
       link("nodes", "", several(Nodes.All, "node")),
     ],
     " · ",
@@ -68,7 +71,9 @@ function body({ Services, Instances, Empty, CauseCount, Causes, Troubled, Failin
         "Failing over",
         rows(
           "names",
-          FailingOver.map(({ Name, Datacenters }) => h("li", link("services", Name), ` to ${Datacenters}`)),
+          FailingOver.map(({ Name, Datacenters, AnsweredBy }) =>
+            h("li", link("services", Name), ` to ${Datacenters}: ${AnsweredBy ?? "none"} answers`),
+          ),
         ),
       ),
     CauseCount > 0 &&
