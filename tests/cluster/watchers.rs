@@ -130,23 +130,26 @@ impl Watchers {
 }
 
 /// Awaits `queries` at `agent`. Causes `fault` once the agent holds `count` blocking queries.
-async fn during<T>(
+fn during<T>(
     (agent, count): (&Server, u64),
     queries: impl Future<Output = T>,
     fault: impl Future<Output = ()>,
-) -> T {
+) -> impl Future<Output = T> {
+    // Boxed before the future is made, which would else hold both several times over.
     let mut queries = Box::pin(queries);
-    let disturb = Box::pin(async {
+    let disturb = Box::pin(async move {
         within(async || agent.figure("herald_http_blocked_reads").await >= Some(count)).await;
         fault.await;
     });
-    let early = tokio::select! {
-        answers = &mut queries => Some(answers),
-        () = disturb => None,
-    };
-    match early {
-        Some(answers) => answers,
-        None => timeout(LAG_MAX, queries).await.expect("the queries end"),
+    async move {
+        let early = tokio::select! {
+            answers = &mut queries => Some(answers),
+            () = disturb => None,
+        };
+        match early {
+            Some(answers) => answers,
+            None => timeout(LAG_MAX, queries).await.expect("the queries end"),
+        }
     }
 }
 
@@ -195,6 +198,23 @@ async fn a_client_agent_leaves_a_server_that_falls_silent() {
         cluster.servers[place].signal(Signal::SIGCONT);
         cluster.elects().await;
     }
+}
+
+#[tokio::test]
+async fn reads_fail_soon_at_a_client_agent_that_hears_no_server() {
+    let cluster = TestCluster::patient().await;
+    let client = cluster.client_with("c", 9, &[PATIENT]);
+    let index = write_eventually(&client).await;
+    let signal = |signal| cluster.servers.iter().for_each(|it| it.signal(signal));
+    let (query, freeze) = (read(client.client, "", index), async {
+        signal(Signal::SIGSTOP);
+    });
+    during((&client, 1), query, freeze).await.unwrap_err();
+    // A lock holder's next attempt must not hang either.
+    let next = timeout(LAG_MAX, read(client.client, "consistent", 0)).await;
+    next.unwrap().unwrap_err();
+    signal(Signal::SIGCONT);
+    write_eventually(&client).await;
 }
 
 /// Cuts each server off from the other two in turn, while `agent` still reaches it, and demands that

@@ -205,6 +205,9 @@ impl Remote {
         };
         let (mut others, mut patience) = (self.servers.len(), limit);
         loop {
+            if context.consistency != Consistency::Stale {
+                self.servers.calls.ensure_reachable().await?;
+            }
             let asked = self.servers.rotation.first();
             match caller.call_anew(method, &request, deadline).await {
                 Err(CallerError::Call(CallError::Broken(error)))

@@ -9,9 +9,11 @@
 use std::borrow::Cow;
 use std::io;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures_util::future::select_ok;
 use rand::RngExt;
 use tokio::time::Instant;
 
@@ -32,11 +34,15 @@ const NO_LEADER: &str = "No cluster leader";
 const RESTORE_INTERVAL: Duration = Duration::from_secs(120);
 /// Longest wait for a sign of life.
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same when all servers are pinged at once, since this agent may be cut off.
+const CUT_OFF_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Servers in the order in which they are to be called: the first one is, until a call fails.
 #[derive(Debug, Default)]
 pub struct Rotation {
     servers: Mutex<Order>,
+    /// Whether a server has fallen silent, and none has answered [`Caller::ensure_reachable`] since.
+    may_be_cut_off: AtomicBool,
 }
 
 /// The servers in their current and their preferred order.
@@ -254,6 +260,7 @@ impl Caller {
                     Err(error) => error,
                 },
                 () = silent, if self.is_blocking => {
+                    self.rotation.may_be_cut_off.store(true, Ordering::Relaxed);
                     let text = "the server answers no ping";
                     CallError::Broken(io::Error::new(io::ErrorKind::TimedOut, text))
                 }
@@ -278,6 +285,33 @@ impl Caller {
                 _ => return Err(error.into()),
             }
         }
+    }
+
+    /// After a server has fallen silent, pings all servers at once; otherwise returns at once. An agent
+    /// that is cut off would else wait for each of them in turn, for longer than a lock-delay lasts.
+    ///
+    /// # Errors
+    /// No server has answered within 2 s. Nothing was changed.
+    pub async fn ensure_reachable(&self) -> Result<(), CallerError> {
+        let may_be_cut_off = &self.rotation.may_be_cut_off;
+        if !may_be_cut_off.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let (deadline, mut pings) = (clock::now() + CUT_OFF_TIMEOUT, Vec::new());
+        for server in self.rotation.all() {
+            pings.push(Box::pin(self.pool.call(
+                server,
+                "Status.Ping",
+                &[0x80],
+                deadline,
+            )));
+        }
+        if pings.is_empty() {
+            return Err(CallerError::NoServers);
+        }
+        select_ok(pings).await?;
+        may_be_cut_off.store(false, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Gives the pool, for calls to one particular server.
