@@ -38,7 +38,8 @@ pub(crate) trait FromField: Sized {
     fn from_field(field: &mut Field<'_>) -> Option<Self>;
 }
 
-/// Reads a document with `reader`. Also gives the path of an unknown field that was skipped.
+/// Reads a document with `reader`. Also gives the path of an unknown field that was skipped, followed by
+/// the nearest known name if there is one.
 ///
 /// # Errors
 /// At least one mistake: those of a file by line, others in the order in which they were found.
@@ -256,7 +257,7 @@ pub(crate) struct Fields<'a> {
     report: &'a Report,
     path: String,
     left: Vec<Entry>,
-    /// The names that were asked for in a file, to guess what a misspelt key means.
+    /// The names that were asked for, to guess what a misspelt key means.
     known: Vec<&'static str>,
     /// Names with a second spelling each.
     aliases: Vec<(&'static str, &'static str)>,
@@ -297,7 +298,8 @@ impl Fields<'_> {
 
     /// Takes a field out of the object.
     pub(crate) fn take(&mut self, name: &'static str) -> Option<Field<'_>> {
-        if self.dialect() == Dialect::File {
+        // Once all fields are taken, none can turn out to be misspelt.
+        if self.dialect() != Dialect::Journal && !self.left.is_empty() {
             self.known.push(name);
         }
         self.remove(name)
@@ -373,7 +375,10 @@ impl Fields<'_> {
                 });
             }
         } else if let Some(entry) = self.left.first() {
-            self.report.skipped.set(Some(path(entry)));
+            let advice = self.meant(&entry.key);
+            let advice = advice.map(|meant| format!(" (did you mean {meant}?)"));
+            let skipped = path(entry) + &advice.unwrap_or_default();
+            self.report.skipped.set(Some(skipped));
         }
         for (_, section) in self.sections {
             section.finish();
@@ -381,6 +386,9 @@ impl Fields<'_> {
     }
 
     fn meant(&self, key: &str) -> Option<String> {
+        if self.dialect() != Dialect::File {
+            return nearest(key, &self.known).map(str::to_owned);
+        }
         let known: Vec<_> = self.known.iter().map(|name| snake_case(name)).collect();
         let known: Vec<_> = known.iter().map(String::as_str).collect();
         nearest(key, &known).map(str::to_owned)

@@ -57,7 +57,10 @@ impl Problem {
     /// Words the complaint as HTTP clients know it from Consul.
     pub(crate) fn in_body(&self) -> String {
         match (&self.complaint, &*self.path) {
-            (Complaint::UnknownKey(_), path) => format!("json: unknown field \"{path}\""),
+            (Complaint::UnknownKey(None), path) => format!("json: unknown field \"{path}\""),
+            (Complaint::UnknownKey(Some(meant)), path) => {
+                format!("json: unknown field \"{path}\", did you mean \"{meant}\"?")
+            }
             (Complaint::Other(message), "") => message.clone(),
             (Complaint::Other(message), path) => format!("field {path}: {message}"),
         }
@@ -89,13 +92,21 @@ pub(super) fn joined(outer: &str, inner: &str) -> String {
 }
 
 /// The name that takes the fewest edits to reach from `word`, if they are few enough to be a slip:
-/// at most a third of its letters, and at least one.
+/// at most a third of its letters, and at least one. ASCII case does not count.
 pub(crate) fn nearest<'a>(word: &str, names: &[&'a str]) -> Option<&'a str> {
     let word = word.to_ascii_lowercase();
-    let limit = (word.chars().count() / 3).max(1);
+    let length = word.chars().count();
+    let limit = (length / 3).max(1);
     names
         .iter()
-        .map(|name| (strsim::osa_distance(&word, name), *name))
+        // A request can hold a very long word, and the distance costs the product of both lengths.
+        .filter(|name| name.chars().count().abs_diff(length) <= limit)
+        .map(|name| {
+            (
+                strsim::osa_distance(&word, &name.to_ascii_lowercase()),
+                *name,
+            )
+        })
         .filter(|(edits, _)| *edits <= limit)
         .min_by_key(|(edits, _)| *edits)
         .map(|(_, name)| name)

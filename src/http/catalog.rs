@@ -284,7 +284,10 @@ mod tests {
             noted.unwrap().1
         };
         let misspelt = r#"{"Node":"n","Service":{"Service":"web","Prot":80}}"#;
-        assert_eq!(skipped(misspelt).as_deref(), Some("Service.Prot"));
+        assert_eq!(
+            skipped(misspelt).as_deref(),
+            Some("Service.Prot (did you mean Port?)")
+        );
         let read_before = r#"{"Node":"n","Partition":"","Service":{"Service":"web","Proxy":{"Mode":""},
             "Connect":{},"CreateIndex":7},"Checks":[{"Name":"c","ServiceTags":[],"Type":"http",
             "Definition":{"HTTP":"http://a/","Body":""}}]}"#;

@@ -403,7 +403,7 @@ async fn the_log_tells_of_a_field_that_a_catalog_registration_misspells() {
         .line_with(&[
             "[WARN]",
             "node \"n9\" by 127.0.0.1:",
-            "without Service.Prot",
+            "without Service.Prot (did you mean Port?)",
         ])
         .await;
     agent.child.kill().await.unwrap();

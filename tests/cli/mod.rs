@@ -11,6 +11,7 @@ mod generated;
 mod kv;
 pub(crate) mod lock;
 mod maint;
+mod messages;
 mod monitor;
 mod tables;
 mod usage;
