@@ -136,18 +136,26 @@ async fn services_are_registered_listed_and_deregistered() {
 }
 
 #[tokio::test]
-async fn a_service_that_is_not_there_is_deregistered_as_asked() {
+async fn deregistering_an_unknown_id_fails_and_suggests_a_known_one() {
     let agent = TestAgent::start().await;
-    let finished = ask(&agent, "services deregister -id w1").await;
-    finished.is(0, "Deregistered service: w1\n", "");
+    ask(&agent, "services register -name web -id front-1").await;
+    for id in ["web", "fornt-1"] {
+        let text =
+            format!("This agent has no service with the id {id:?}, did you mean \"front-1\"?\n");
+        ask(&agent, &format!("services deregister -id {id}"))
+            .await
+            .is(1, "", &text);
+    }
+    ask(&agent, "services deregister -id front-1").await;
     let directory = Directory::new();
     let text = r#"{"services": [{"id": "gone", "name": "web"}, {"name": "db"}]}"#;
     let file = directory.write("web.json", text);
     ask(&agent, "services register -name db").await;
     let finished = ask(&agent, &format!("services deregister {}", file.display())).await;
     // What comes after one that is not there is removed all the same.
-    let lines = "Deregistered service: gone\nDeregistered service: db\n";
-    finished.is(0, lines, "");
+    let text = "This agent has no service with the id \"gone\". Only the agent that registered a \
+                service can remove it: see -http-addr.\n";
+    finished.is(1, "Deregistered service: db\n", text);
     let none: serde_json::Value = agent.http.get("/v1/agent/services").await.unwrap();
     assert_eq!(none, json!({}));
     agent.stop().await;

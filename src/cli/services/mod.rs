@@ -59,8 +59,8 @@ struct RegisterOptions {
     files: Vec<String>,
 }
 
-/// Removes a service by its id, or the services described by JSON or HCL files, from an agent. One
-/// that is not there is gone as asked, so this is no error.
+/// Removes a service by its id, or the services described by JSON or HCL files, from an agent. If the
+/// agent lacks one of them, the others are still removed, and the exit code is 1.
 #[derive(Debug, clap::Parser)]
 struct DeregisterOptions {
     #[command(flatten)]
@@ -109,19 +109,39 @@ fn deregister(arguments: &[String]) -> Result<(), Exit> {
         (None, files) => ids_from_files(files)?,
     };
     let client = options.connection.client()?;
+    let mut outcome = Ok(());
     for id in ids {
         let path = format!("/v1/agent/service/deregister/{}", encode(&id));
         let path = with_query(&path, &options.read.parameters());
         match block_on(client.put(&path, &Value::Null))? {
-            // Releases up to 1.8.7 of the reference answer 200 here, and scripts rely on it.
-            Err(error) if is_unknown_service(&error) => {}
+            Err(error) if is_unknown_service(&error) => {
+                // The advice is optional, so a failure to list the services is not reported.
+                let registered = block_on(client.get("/v1/agent/services"))?.unwrap_or_default();
+                let advice = suggest_id(&id, &registered);
+                eprintln!("This agent has no service with the id {id:?}{advice}");
+                outcome = Err(Exit::Code(1));
+            }
             result => {
                 result.with_context(|| format!("Error deregistering service {id:?}"))?;
+                print(&format!("Deregistered service: {}\n", escape(&id)));
             }
         }
-        print(&format!("Deregistered service: {}\n", escape(&id)));
     }
-    Ok(())
+    outcome
+}
+
+/// Ends the sentence about an `unknown` id. `registered` holds the agent's services by id.
+fn suggest_id(unknown: &str, registered: &Map<String, Value>) -> String {
+    let ids: Vec<&str> = registered.keys().map(String::as_str).collect();
+    // The usual slip is to give the name of the service instead of the id of an instance.
+    let named = registered.iter().find(|(_, it)| it["Service"] == unknown);
+    let named = named.map(|(id, _)| id.as_str());
+    match named.or_else(|| config::nearest(unknown, &ids)) {
+        Some(id) => format!(", did you mean {id:?}?"),
+        None => {
+            ". Only the agent that registered a service can remove it: see -http-addr.".to_owned()
+        }
+    }
 }
 
 /// Whether an agent says that it has no such service. A 404 with any other text comes from
