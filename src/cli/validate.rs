@@ -5,7 +5,8 @@ use anyhow::Context;
 use super::{Exit, flags, print};
 use crate::config::{Config, Flags, Format};
 
-/// Checks that an agent would start from these configuration files and directories.
+/// Checks that an agent would start from these configuration files and directories. Files with only
+/// services, checks and watches can be checked without the agent's other files.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     /// Say nothing if all is well.
@@ -29,7 +30,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
         format: options.config_format,
         ..Flags::default()
     };
-    let config = Config::load(&flags).and_then(|config| config.validate().map(|()| config));
+    let config = Config::load_partial(&flags).and_then(|config| config.validate().map(|()| config));
     let config = config.context("Config validation failed")?;
     for warning in &config.warnings {
         eprintln!("{warning}");

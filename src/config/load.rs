@@ -143,6 +143,30 @@ pub(super) fn merge(flags: &Flags) -> Result<(Node, Vec<Problem>), ConfigError> 
     Ok((whole, warnings))
 }
 
+/// Keys that define what an agent registers and watches. They often have files of their own.
+const DEFINITION_KEYS: [&str; 5] = ["service", "services", "check", "checks", "watches"];
+
+/// Fills in what an agent would get from other files or from flags, so that `tree` can be validated alone.
+pub(super) fn complete(tree: Node, warnings: &mut Vec<Problem>) -> Result<Node, Problem> {
+    if tree.entries().is_empty() || tree.find("data_dir").is_some() {
+        return Ok(tree);
+    }
+    let is_definition = |key: &str| {
+        DEFINITION_KEYS
+            .iter()
+            .any(|it| it.eq_ignore_ascii_case(key))
+    };
+    let rest = if tree.entries().iter().all(|it| is_definition(&it.key)) {
+        // Definitions say nothing about the agent, so this machine's addresses must not matter.
+        r#"{"data_dir": "/nonexistent", "bind_addr": "127.0.0.1", "enable_local_script_checks": true}"#
+    } else {
+        let message = "is not set: the agent needs it from another file or from -data-dir";
+        warnings.push(Problem::about("data_dir", message));
+        r#"{"data_dir": "/nonexistent"}"#
+    };
+    Ok(Node::parse("assumed defaults", rest)?.merge(tree))
+}
+
 /// Makes a file ready to be laid over others, and adds what its author should know to `warnings`.
 fn prepare(mut node: Node, warnings: &mut Vec<Problem>) -> Node {
     warnings.extend(node.repetitions());

@@ -180,6 +180,17 @@ impl Config {
         assemble::assemble(&tree, &warnings, flags)
     }
 
+    /// Reads files that may be only a part of an agent's configuration, such as one service. The result is
+    /// for [`Config::validate`], not for starting an agent.
+    ///
+    /// # Errors
+    /// As [`Config::load`], except that `data_dir` may be missing.
+    pub fn load_partial(flags: &Flags) -> Result<Self, ConfigError> {
+        let (tree, mut warnings) = load::merge(flags)?;
+        let tree = load::complete(tree, &mut warnings)?;
+        assemble::assemble(&tree, &warnings, flags)
+    }
+
     /// Gives the configuration in force once a running agent has taken over what it can of `new`.
     #[must_use]
     pub fn reloaded(&self, new: &Self) -> Self {

@@ -2,8 +2,10 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 
+use herald_testkit::Directory;
+
 use super::agent::Running;
-use super::program;
+use super::{herald, program};
 use crate::support::http::put;
 
 fn http_address(agent: &Running) -> SocketAddr {
@@ -39,4 +41,33 @@ async fn an_unknown_field_is_refused_with_the_nearest_known_one() {
         assert_eq!(reply.status, 400);
         assert!(reply.text().ends_with(advice), "{}", reply.text());
     }
+}
+
+#[tokio::test]
+async fn a_part_of_a_configuration_is_validated_alone() {
+    let directory = Directory::new();
+    let validate = async |text: &str| {
+        herald(&[
+            "validate",
+            directory.write("part.hcl", text).to_str().unwrap(),
+        ])
+        .await
+    };
+    let valid = "Configuration is valid!\n";
+    for text in [
+        r#"service { name = "web", port = 80 }"#,
+        r#"check { name = "disk", args = ["true"], interval = "1m" }"#,
+        r#"watches = [{ type = "nodes", args = ["true"] }]"#,
+    ] {
+        validate(text).await.is(0, valid, "");
+    }
+    let warning = "data_dir: is not set: the agent needs it from another file or from -data-dir\n";
+    validate(r#"bind_addr = "127.0.0.1""#)
+        .await
+        .is(0, valid, warning);
+    let refused = validate(r#"service { name = "web", address = "0.0.0.0" }"#).await;
+    assert!(
+        refused.code == 1 && refused.err.contains("Invalid service address"),
+        "{refused:?}"
+    );
 }

@@ -163,7 +163,8 @@ async fn help_says_what_each_flag_does() {
 Usage: herald validate [options] [FILES...]
 
   Checks that an agent would start from these configuration files and
-  directories
+  directories. Files with only services, checks and watches can be checked
+  without the agent's other files
 
   -config-format=<language>
      Language of all files, whatever their names: hcl or json
