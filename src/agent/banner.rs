@@ -1,6 +1,6 @@
 //! What an agent prints at its start, in the layout that operators know.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::{Agent, VERSION};
 use crate::config::Config;
@@ -58,6 +58,20 @@ pub fn banner(config: &Config, agent: &Agent) -> String {
             ),
         ),
     ];
-    let lines = lines.map(|(label, text)| format!("{label:>18}: {text}\n"));
-    format!("{}\n", lines.concat())
+    let console = console_url(config, agent).map(|url| ("Console", url));
+    let lines = lines.into_iter().chain(console);
+    let lines = lines.map(|(label, text)| format!("{label:>18}: {text}"));
+    lines.collect::<Vec<_>>().join("\n") + "\n\n"
+}
+
+/// Returns the URL of the console, if the agent serves it.
+fn console_url(config: &Config, agent: &Agent) -> Option<String> {
+    let mut address = *agent.http_addresses().first().filter(|_| config.http.ui)?;
+    // Browsers refuse a wildcard address.
+    match address.ip() {
+        IpAddr::V4(ip) if ip.is_unspecified() => address.set_ip(Ipv4Addr::LOCALHOST.into()),
+        IpAddr::V6(ip) if ip.is_unspecified() => address.set_ip(Ipv6Addr::LOCALHOST.into()),
+        _ => {}
+    }
+    Some(format!("http://{address}{}", config.http.console.path))
 }

@@ -421,7 +421,7 @@ async fn the_banner_has_the_layout_that_operators_know() {
     let (lan, wan) = (agent.port("LAN"), agent.port("WAN"));
     let cluster = format!("      Cluster Addr: 127.0.0.1 (LAN: {lan}, WAN: {wan})");
     assert_eq!(
-        lines[..11],
+        lines[..12],
         [
             "==> Starting herald agent...",
             &version,
@@ -433,6 +433,7 @@ async fn the_banner_has_the_layout_that_operators_know() {
             &cluster,
             "           Encrypt: Gossip: false, TLS-Outgoing: false, TLS-Incoming: false, \
              Auto-Encrypt-TLS: false",
+            &format!("           Console: http://127.0.0.1:{http}/ui/"),
             "",
             "==> Log data will now stream in as it occurs:",
         ]

@@ -6,7 +6,7 @@ use herald_testkit::Directory;
 
 use super::agent::Running;
 use super::{herald, program};
-use crate::support::http::put;
+use crate::support::http::{get, put};
 
 fn http_address(agent: &Running) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, agent.ports().0).into()
@@ -70,4 +70,15 @@ async fn a_part_of_a_configuration_is_validated_alone() {
         refused.code == 1 && refused.err.contains("Invalid service address"),
         "{refused:?}"
     );
+}
+
+#[tokio::test]
+async fn a_console_that_is_off_names_its_flag() {
+    let agent = Running::start(program(), &["-dev", "-ui=false"]).await;
+    for path in ["/ui", "/ui/", "/ui/dc1/services"] {
+        let reply = get(http_address(&agent), path).await;
+        assert_eq!(reply.status, 404);
+        assert!(reply.text().contains("with -ui"), "{}", reply.text());
+    }
+    assert!(!agent.banner.iter().any(|line| line.contains("Console:")));
 }

@@ -22,6 +22,7 @@ use flate2::Compression;
 use serde_json::json;
 
 pub use self::config::Config;
+use super::error::ApiError;
 use super::path::escape_html;
 use super::routes::{Routes, accepts_gzip, gzip};
 use super::server::moved;
@@ -29,6 +30,9 @@ use super::{Shared, absent};
 
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
     img-src 'self' data:; form-action 'none'; base-uri 'none'; frame-ancestors 'none'";
+
+/// The answer at the console's path while it is off.
+const OFF: &str = "the console is off: start the agent with -ui, or set ui_config.enabled = true";
 
 /// Pairs each name with the content of its file.
 macro_rules! embed {
@@ -46,11 +50,15 @@ const CONSUL_PAGES: [&str; 4] = ["overview", "services", "nodes", "kv"];
 
 /// Adds the console if it is `on`, and the answer of `/`.
 pub(crate) fn routes(routes: Routes, on: bool, config: &Config) -> Routes {
-    if !on {
-        return routes.read("/", async || "herald agent");
-    }
     let path = config.path.as_str();
     let bare = path.trim_end_matches('/');
+    if !on {
+        let off = async || ApiError::not_found(OFF);
+        return routes
+            .read("/", async || "herald agent")
+            .read(bare, off)
+            .read_below(path, off);
+    }
     let redirect = |target: String| async move |method: Method| moved(&method, &target);
     let last = bare.rsplit('/').next().unwrap_or_default();
     let console = Arc::new(Console {
