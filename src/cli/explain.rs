@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::connection::Connection;
 use super::table::{row, table};
 use super::text::{escape, escape_but_tabs, since};
-use super::{Exit, block_on, flags, print};
+use super::{Exit, block_on, flags, print, suggestion};
 use crate::client::explanation::{ClientAnswer, Explanation, Instances, Records};
 use crate::client::http::encode;
 
@@ -31,7 +31,11 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let client = options.connection.client()?;
     let error = "Error explaining";
     match options.format.as_str() {
-        "text" => show(&block_on(client.get(&path))?.context(error)?),
+        "text" => {
+            let mut explanation = block_on(client.get(&path))?.context(error)?;
+            block_on(suggestion::add(&mut explanation, &client))?;
+            show(&explanation);
+        }
         "json" => {
             let explanation: Value = block_on(client.get(&path))?.context(error)?;
             print(&format!("{explanation:#}\n"));

@@ -39,6 +39,7 @@ mod reload;
 mod rtt;
 mod services;
 mod status;
+mod suggestion;
 mod table;
 mod text;
 mod tree;

@@ -5,7 +5,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 use herald_testkit::Directory;
 
 use super::agent::Running;
-use super::{herald, program};
+use super::{ask, herald, program};
+use crate::support::agent::TestAgent;
 use crate::support::http::{get, put};
 
 fn http_address(agent: &Running) -> SocketAddr {
@@ -81,4 +82,44 @@ async fn a_console_that_is_off_names_its_flag() {
         assert!(reply.text().contains("with -ui"), "{}", reply.text());
     }
     assert!(!agent.banner.iter().any(|line| line.contains("Console:")));
+}
+
+#[tokio::test]
+async fn explain_suggests_the_name_that_was_meant() {
+    let agent = TestAgent::settled().await;
+    let web = serde_json::json!({"Node": "alpha", "Address": "10.0.0.1",
+        "Service": {"Service": "web", "Tags": ["v1"]}});
+    agent.register_in_catalog(web).await;
+    for (name, meant) in [
+        ("web", Some("web.service.consul")),
+        ("wbe.service.consul", Some("web.service.consul")),
+        ("web.consul", Some("web.service.consul")),
+        ("web.service", Some("web.service.consul")),
+        ("web.services.consul", Some("web.service.consul")),
+        ("web.service.cosnul", Some("web.service.consul")),
+        (
+            "v1.wbe.service.dc1.consul",
+            Some("v1.web.service.dc1.consul"),
+        ),
+        ("_wbe._tcp.service.consul", Some("_web._tcp.service.consul")),
+        ("alpha", Some("alpha.node.consul")),
+        ("alhpa.node.consul", Some("alpha.node.consul")),
+        ("web.service.consul", None),
+        ("database.service.consul", None),
+        ("web.example.com", None),
+        ("consul", None),
+    ] {
+        let out = ask(&agent, &format!("explain {name}")).await.out;
+        let advice = out
+            .lines()
+            .find_map(|line| line.split_once("did you mean "));
+        assert_eq!(
+            advice.map(|(_, it)| it.trim_end_matches('?')),
+            meant,
+            "{out}"
+        );
+    }
+    let out = ask(&agent, "explain database").await.out;
+    assert!(out.contains("is database.service.consul"), "{out}");
+    agent.stop().await;
 }

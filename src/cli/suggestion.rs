@@ -1,0 +1,121 @@
+//! Guesses the DNS name that was meant, for `herald explain`.
+//!
+//! The names come from the catalog API, because the DNS of a client agent knows only those that it was asked for.
+
+use serde_json::{Map, Value};
+
+use crate::client::explanation::Explanation;
+use crate::client::http::{HttpClient, RequestError};
+use crate::config::nearest;
+
+/// Adds a note with a similar name if the explained one denotes nothing. Does nothing if a request fails.
+pub(super) async fn add(explanation: &mut Explanation, client: &HttpClient) {
+    let is_known = explanation.service.is_some() || explanation.node.is_some();
+    if is_known || !explanation.records.answer.is_empty() {
+        return;
+    }
+    if let Ok(names) = KnownNames::fetch(client).await {
+        let name = explanation.name.trim_end_matches('.');
+        explanation.notes.extend(names.advise(name));
+    }
+}
+
+/// The parts of the names that exist in the agent's datacenter.
+struct KnownNames {
+    /// In lower case, without a final dot.
+    domain: String,
+    datacenter: String,
+    services: Vec<String>,
+    nodes: Vec<String>,
+}
+
+impl KnownNames {
+    async fn fetch(client: &HttpClient) -> Result<Self, RequestError> {
+        let agent: Value = client.get("/v1/agent/self").await?;
+        // Stale reads also work without a leader.
+        let services: Map<String, Value> = client.get("/v1/catalog/services?stale=").await?;
+        let nodes: Vec<Value> = client.get("/v1/catalog/nodes?stale=").await?;
+        let text = |value: &Value| value.as_str().unwrap_or_default().to_ascii_lowercase();
+        Ok(Self {
+            domain: text(&agent["DebugConfig"]["DNSDomain"])
+                .trim_end_matches('.')
+                .to_owned(),
+            datacenter: text(&agent["Config"]["Datacenter"]),
+            services: services
+                .keys()
+                .map(|name| name.to_ascii_lowercase())
+                .collect(),
+            nodes: nodes.iter().map(|node| text(&node["Node"])).collect(),
+        })
+    }
+
+    /// Returns advice about `name`, which is in lower case and has no final dot.
+    fn advise(&self, name: &str) -> Option<String> {
+        let domain = &self.domain;
+        let relative = self.strip_domain(name)?;
+        match self.correct(relative).map(|it| format!("{it}.{domain}")) {
+            Some(meant) => (meant != name).then(|| format!("did you mean {meant}?")),
+            None if name.contains('.') => None,
+            None => Some(format!(
+                "the name of a service is {name}.service.{domain}, that of a node {name}.node.{domain}"
+            )),
+        }
+    }
+
+    /// Removes the domain, which may be misspelt or missing. `None` for the domain itself.
+    fn strip_domain<'a>(&self, name: &'a str) -> Option<&'a str> {
+        if name == self.domain {
+            return None;
+        }
+        let misspelt = || {
+            let (relative, last) = name.rsplit_once('.')?;
+            nearest(last, &[&self.domain]).map(|_| relative)
+        };
+        let relative = name.strip_suffix(&format!(".{}", self.domain));
+        Some(relative.or_else(misspelt).unwrap_or(name))
+    }
+
+    /// Corrects a name without its domain.
+    fn correct(&self, relative: &str) -> Option<String> {
+        let labels: Vec<&str> = relative.split('.').collect();
+        let (labels, datacenter) = match labels.split_last()? {
+            (last, rest) if *last == self.datacenter => (rest, format!(".{last}")),
+            _ => (&labels[..], String::new()),
+        };
+        let corrected = match labels {
+            [] => return None,
+            // No keyword. An exact node wins over a service that is only similar.
+            [word] => match closest(word, &self.services) {
+                Some(service) if service == *word || !self.nodes.iter().any(|it| it == word) => {
+                    format!("{service}.service")
+                }
+                _ => format!("{}.node", closest(word, &self.nodes)?),
+            },
+            [before @ .., keyword] => match nearest(keyword, &["service", "node"])? {
+                "node" => format!("{}.node", closest(&before.join("."), &self.nodes)?),
+                _ => format!("{}.service", self.correct_service(before)?),
+            },
+        };
+        Some(corrected + &datacenter)
+    }
+
+    /// Corrects the service in the labels before the keyword: `[TAG.]SERVICE` or `_SERVICE._TAG` (RFC 2782).
+    fn correct_service(&self, labels: &[&str]) -> Option<String> {
+        if let [service, tag] = labels
+            && let Some(service) = service.strip_prefix('_')
+        {
+            return Some(format!("_{}.{tag}", closest(service, &self.services)?));
+        }
+        let (service, tags) = labels.split_last()?;
+        Some(
+            [tags, &[closest(service, &self.services)?]]
+                .concat()
+                .join("."),
+        )
+    }
+}
+
+fn closest<'a>(word: &str, names: &'a [String]) -> Option<&'a str> {
+    let names: Vec<&str> = names.iter().map(String::as_str).collect();
+    nearest(word, &names)
+}
