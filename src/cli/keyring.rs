@@ -10,13 +10,15 @@ use super::connection::{Connection, with_query};
 use super::text::escape;
 use super::{Exit, block_on, flags, print};
 use crate::client::http::Method;
+use crate::config::key_text;
 
 const PATH: &str = "/v1/operator/keyring";
 /// Most members that repeat each answer.
 const RELAY_FACTOR_MAX: i64 = 5;
 
 /// Lists and changes the keys that encrypt gossip, on all members of the cluster at once: install a
-/// key everywhere, use it everywhere, then remove the old one. Ask a server.
+/// key everywhere, use it everywhere, then remove the old one. Ask a server. Give a key as `@file`:
+/// all users of a machine can read a command line.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
@@ -92,6 +94,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
         Action::Use(key) => ("Changing primary", Method::PUT, key),
         Action::Remove(key) => ("Removing", Method::DELETE, key),
     };
+    let key = key_text(key).map_err(anyhow::Error::msg)?;
     print(&format!("==> {doing} gossip encryption key...\n"));
     block_on(client.write(method, &path, &json!({"Key": key})))?.context("error")?;
     Ok(())

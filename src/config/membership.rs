@@ -133,13 +133,24 @@ from_field! {
 
 /// Reads a gossip key, or with `@path` the file that holds one.
 fn read_key(text: &str) -> Result<GossipKey, String> {
-    let key = match text.strip_prefix('@') {
-        Some(path) => &read_key_file(path).map_err(|error| {
-            format!("cannot read the key in {path}: {}", without_number(&error))
-        })?,
-        None => text,
+    let key = key_text(text)?.parse::<GossipKey>();
+    key.map_err(|error| error.to_string())
+}
+
+/// Returns `text`, or for `@path` the content of that file.
+///
+/// # Errors
+/// The file cannot be read, or is empty.
+pub(crate) fn key_text(text: &str) -> Result<String, String> {
+    let Some(path) = text.strip_prefix('@') else {
+        return Ok(text.to_owned());
     };
-    key.parse::<GossipKey>().map_err(|error| error.to_string())
+    let reason = match read_key_file(path) {
+        Ok(key) if key.is_empty() => "the file is empty".to_owned(),
+        Ok(key) => return Ok(key),
+        Err(error) => without_number(&error),
+    };
+    Err(format!("cannot read the key in {path}: {reason}"))
 }
 
 /// Most octets of a file that holds one key.

@@ -49,6 +49,7 @@ pub use load::{
     Flags, Format, FormatError, ServiceFile, Setting, SettingValue, read_services,
     read_services_to_remove,
 };
+pub(crate) use membership::key_text;
 pub use membership::{Gossip, Join, Pool};
 pub use node_id::NodeIdFileError;
 pub use written::KeyValues;

@@ -123,3 +123,22 @@ async fn explain_suggests_the_name_that_was_meant() {
     assert!(out.contains("is database.service.consul"), "{out}");
     agent.stop().await;
 }
+
+#[tokio::test]
+async fn keyring_reads_keys_from_files() {
+    let (old, new) = ("MDEyMzQ1Njc4OWFiY2RlZg==", "ZmVkY2JhOTg3NjU0MzIxMA==");
+    let agent = TestAgent::with(&format!(r#"{{"encrypt": "{old}"}}"#)).await;
+    let directory = Directory::new();
+    for (flag, key) in [("install", new), ("use", new), ("remove", old)] {
+        let file = directory.write("key", &format!("{key}\n"));
+        let finished = ask(&agent, &format!("keyring -{flag} @{}", file.display())).await;
+        assert_eq!(finished.code, 0, "{finished:?}");
+    }
+    let listed = ask(&agent, "keyring -list").await.out;
+    assert!(listed.contains(new) && !listed.contains(old), "{listed}");
+    let text = "cannot read the key in /nowhere: no such file or directory\n";
+    ask(&agent, "keyring -install @/nowhere")
+        .await
+        .is(1, "", text);
+    agent.stop().await;
+}
