@@ -57,6 +57,9 @@ fn normalise(
     let (mut normal, mut others) = (vec![command.get_name().to_owned()], Vec::new());
     let mut positionals = command.get_positionals();
     let runs_program = positionals.any(Arg::is_trailing_var_arg_set);
+    let takes_value = command
+        .get_positionals()
+        .any(Arg::is_allow_hyphen_values_set);
     let mut rest = arguments.iter();
     while let Some(argument) = rest.next() {
         if argument == "--" {
@@ -75,6 +78,11 @@ fn normalise(
             None => (flag, None),
         };
         let Some(known) = find(command, flag) else {
+            // The value behind a key is data, such as -5 or a PEM block.
+            if takes_value && others.len() == 1 {
+                others.push(argument.clone());
+                continue;
+            }
             return match flag {
                 "h" | "help" => Ok(None),
                 _ => Err(unknown(name, command, flag)),

@@ -52,6 +52,30 @@ async fn field(agent: &TestAgent, key: &str, name: &str) -> Value {
 }
 
 #[tokio::test]
+async fn flags_of_put_may_follow_the_key_and_a_value_may_begin_with_a_dash() {
+    let agent = TestAgent::start().await;
+    for (arguments, value, flags) in [
+        ("a b -flags 3", "b", 3),
+        ("a -flags=4 c", "c", 4),
+        ("a -5 -flags 5", "-5", 5),
+        ("a -----BEGIN", "-----BEGIN", 0),
+        ("a -- -cas", "-cas", 0),
+    ] {
+        succeeds(
+            &agent,
+            &format!("put {arguments}"),
+            "Success! Data written to: a\n",
+        )
+        .await;
+        succeeds(&agent, "get a", &format!("{value}\n")).await;
+        assert_eq!(field(&agent, "a", "Flags").await, flags);
+    }
+    let text = "flag provided but not defined: -flgs, did you mean -flags?";
+    fails(&agent, "put a b -flgs 3", text).await;
+    agent.stop().await;
+}
+
+#[tokio::test]
 async fn get_shows_values_names_and_details() {
     let agent = filled().await;
     for (arguments, out) in [

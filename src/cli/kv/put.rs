@@ -8,7 +8,7 @@ use crate::client::kv::Condition;
 
 const WRITE_FAILED: &str = "Error! Failed writing data";
 
-/// Writes a value under a key. Flags stand before the key, so that a value may begin with a dash.
+/// Writes a value under a key. The value may begin with a dash; put two dashes before one that spells a flag.
 #[derive(Debug, clap::Parser)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(super) struct Options {
@@ -36,7 +36,7 @@ pub(super) struct Options {
     #[arg(long, value_name = "id", default_value = "")]
     session: String,
     /// The key, then the value: a text, @file, or - for standard input. Without one the value is empty.
-    #[arg(trailing_var_arg = true)]
+    #[arg(allow_hyphen_values = true)]
     key_and_value: Vec<String>,
 }
 
