@@ -386,7 +386,12 @@ async fn the_log_tells_of_services_of_files_and_of_checks_that_fail_at_once() {
         .lines_with(&[
             &["[INFO]", "service registered", "my_app"],
             &["[WARN]", "my_app", "finds it as my-app"],
-            &["[WARN]", "alive", "check is now critical"],
+            &[
+                "[WARN]",
+                "alive",
+                "check is now critical",
+                "connection refused",
+            ],
         ])
         .await;
     agent.child.kill().await.unwrap();

@@ -1,6 +1,11 @@
 //! Lines of the log about the services and checks of this node.
 
+use crate::health::Report;
+use crate::types::excerpt::head;
 use crate::types::{CheckId, Service, Status, is_dns_label};
+
+/// Most bytes of a check's output in one line of the log.
+const LOGGED_OUTPUT_BYTES_MAX: usize = 512;
 
 /// `service` has taken the place of `before`, whether by a request or by a file.
 pub(super) fn registered(before: Option<&Service>, service: &Service) {
@@ -26,11 +31,11 @@ pub(super) fn registered(before: Option<&Service>, service: &Service) {
 }
 
 /// A check has another status, or is critical from its first result on.
-pub(super) fn turned(id: &CheckId, status: Status) {
-    match status {
-        Status::Critical => tracing::warn!(check = %id, "check is now critical"),
-        Status::Warning | Status::Passing => {
-            tracing::info!(check = %id, "check is now {status}");
-        }
+pub(super) fn turned(id: &CheckId, report: &Report) {
+    let output = head(report.output.trim(), LOGGED_OUTPUT_BYTES_MAX);
+    match report.status {
+        Status::Critical => tracing::warn!(check = %id, output, "check is now critical"),
+        Status::Warning => tracing::info!(check = %id, output, "check is now warning"),
+        Status::Passing => tracing::info!(check = %id, "check is now passing"),
     }
 }

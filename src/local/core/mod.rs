@@ -427,7 +427,7 @@ impl Core {
         };
         let status_differs = before.status != report.status;
         if status_differs || (is_first && report.status == Status::Critical) {
-            lines::turned(id, report.status);
+            lines::turned(id, &report);
         }
         if !status_differs && before.output == report.output {
             return;
