@@ -142,3 +142,18 @@ async fn keyring_reads_keys_from_files() {
         .is(1, "", text);
     agent.stop().await;
 }
+
+#[tokio::test]
+async fn a_lone_agent_leaves_without_waiting_for_others() {
+    let agent = Running::start(program(), &["-dev"]).await;
+    let start = herald::clock::monotonic();
+    assert_eq!(
+        put(http_address(&agent), "/v1/agent/leave", "")
+            .await
+            .status,
+        200
+    );
+    // Each of the two pools would wait 3 s for the news to spread.
+    assert!(start.elapsed().as_secs() < 3, "{:?}", start.elapsed());
+    assert_eq!(agent.ended().await.0, 0);
+}

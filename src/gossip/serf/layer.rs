@@ -281,7 +281,13 @@ impl Layer {
 
     fn departed(&mut self, now: Time) {
         if matches!(self.leave, Leave::Departing(_)) {
-            self.leave = Leave::Settling(now + self.config.leave_propagate_delay);
+            // The delay lets others pass the news on. A node that is alone has told nobody.
+            let has_listeners = self.members.iter().any(|record| {
+                record.name != self.name
+                    && matches!(record.status, MemberStatus::Alive | MemberStatus::Leaving)
+            });
+            let delay = self.config.leave_propagate_delay;
+            self.leave = Leave::Settling(if has_listeners { now + delay } else { now });
         }
     }
 }
