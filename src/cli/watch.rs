@@ -1,25 +1,27 @@
 //! `herald watch`: shows keys, a view of the catalog or events once, or runs a program at each change.
 
-use std::process::Stdio;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use tokio::io::AsyncWriteExt;
-use tokio::process::Command;
+use tokio::process::ChildStdin;
 
 use super::connection::{Connection, ServerRead};
-use super::interruption::Interruption;
 use super::text::escape;
 use super::{Exit, block_on, flags, print};
-use crate::program::shell;
+use crate::client::exchange::drive;
+use crate::program::{Foreground, Input, Outcome, SignalPolicy, Signals, is_fatal, shell};
 use crate::watch::{Change, INDEX_VARIABLE, ReadError, Selection, Subject, View};
 
-/// How long a program that still runs may go on after the watch was interrupted.
-const PROGRAM_END: Duration = Duration::from_secs(5);
+const SIGNAL_POLICY: SignalPolicy = SignalPolicy {
+    interrupts: is_fatal,
+    may_suspend: true,
+};
 
 /// Shows keys, services, nodes, checks or events as JSON; or, if a program is given, runs it now and at
 /// each change with the JSON on its standard input and the index in `CONSUL_INDEX`. The program gets
-/// each event once.
+/// each event once. If this command is interrupted, the program's process group gets SIGTERM, and SIGKILL
+/// five seconds later.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
@@ -99,11 +101,11 @@ impl Options {
 
 /// Runs `program` with the view now and at each change, until it fails or the watch is interrupted.
 async fn follow(mut view: View, program: &Program) -> Result<()> {
-    let mut interruption = Interruption::listen()?;
+    let mut signals = Signals::listen()?;
     // The first read is not repeated: its failure is most likely a mistake in the command.
     let mut change = tokio::select! {
         first = view.read() => first.context("Error querying agent")?,
-        () = interruption.wait() => None,
+        () = signals.interrupted() => None,
     };
     let failed = |error: &ReadError, pause: Duration| {
         let error = error.to_string();
@@ -113,11 +115,11 @@ async fn follow(mut view: View, program: &Program) -> Result<()> {
         );
     };
     while let Some(input) = change
-        && program.run(&input, &mut interruption).await?
+        && program.run(&input, &mut signals).await?
     {
         change = tokio::select! {
             next = view.next(failed) => Some(next),
-            () = interruption.wait() => None,
+            () = signals.interrupted() => None,
         };
     }
     Ok(())
@@ -131,48 +133,40 @@ struct Program {
 
 impl Program {
     /// Runs it to its end with `change` on its standard input. `false` if the watch was
-    /// interrupted meanwhile: the program then gets a little time before it is killed.
-    async fn run(&self, change: &Change, interruption: &mut Interruption) -> Result<bool> {
-        let mut child = self
-            .command()
-            .env(INDEX_VARIABLE, change.index.to_string())
-            .stdin(Stdio::piped())
-            .kill_on_drop(true)
-            .spawn()
-            .with_context(|| format!("Error executing handler {:?}", self.words.join(" ")))?;
-        let mut input = child
-            .stdin
-            .take()
-            .context("the handler has no standard input")?;
-        let work = async {
-            // A program that does not read its input is not at fault.
-            drop(input.write_all(change.content.as_bytes()).await);
-            drop(input);
-            child.wait().await
-        };
-        tokio::pin!(work);
-        let status = tokio::select! {
-            status = &mut work => status,
-            () = interruption.wait() => {
-                drop(tokio::time::timeout(PROGRAM_END, work).await);
-                return Ok(false);
-            }
-        };
-        let status = status.context("Error executing handler")?;
-        ensure!(status.success(), "Error executing handler: {status}");
-        Ok(true)
-    }
-
-    fn command(&self) -> Command {
-        let words = if self.shell {
-            shell(&self.words.join(" "))
+    /// interrupted meanwhile, which terminates the program.
+    async fn run(&self, change: &Change, signals: &mut Signals) -> Result<bool> {
+        let (line, index) = (self.words.join(" "), change.index.to_string());
+        let args = if self.shell {
+            shell(&line)
         } else {
             self.words.clone()
         };
-        let (program, arguments) = words.split_first().expect("there is a program");
-        let mut command = Command::new(program);
-        command.args(arguments);
-        command
+        let variables = [(INDEX_VARIABLE, index.as_str())];
+        let mut program = Foreground::start(&args, &variables, Input::Piped, SIGNAL_POLICY)
+            .with_context(|| format!("Error executing handler {line:?}"))?;
+        let stdin = program
+            .take_stdin()
+            .context("the handler has no standard input")?;
+        let mut stdin = ChildStdin::from_std(stdin)?;
+        // A program that does not read its input is not at fault, and a daemon of it may keep the pipe open.
+        let feed = async move {
+            drop(stdin.write_all(change.content.as_bytes()).await);
+            drop(stdin);
+        };
+        match drive(program.wait(signals), feed).await {
+            Outcome::Ended(status) => {
+                ensure!(status.success(), "Error executing handler: {status}");
+                Ok(true)
+            }
+            Outcome::Interrupted => {
+                program.terminate().await;
+                Ok(false)
+            }
+            Outcome::NeedsTerminal => {
+                program.terminate().await;
+                bail!("Error executing handler: it needs the terminal, which another job has")
+            }
+        }
     }
 }
 

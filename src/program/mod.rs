@@ -1,30 +1,44 @@
-//! Runs the programs of an agent: those of checks, of watches and of `herald exec`.
+//! Runs child programs. Each leads a process `group`, so that it can be ended with everything it started.
 //!
-//! A program is the leader of a process group of its own, so that it can be ended with everything it
-//! started. Output and errors share one pipe and keep the order in which they were written. What the
-//! program leaves behind may hold the pipe open: once the program itself has ended, nothing waits for more.
+//! A [`Foreground`] program stands in for a command, and gets its `signals` and its `terminal`. A [`Program`] runs
+//! in the background of an agent, for a check, a watch or `herald exec`. Its output and errors share one pipe and
+//! keep their order. What it leaves behind may hold that pipe open: nothing waits for that, and `drain` reads it.
 //!
-//! **Invariant**: a [`Program`] that is dropped before its end is killed with all of its group.
+//! **Invariant**: a program that is dropped before its end is killed with all of its group.
 
+mod drain;
+mod foreground;
+mod group;
+mod signals;
 mod tail;
+mod terminal;
 
 use std::io;
 use std::process::{ExitStatus, Stdio};
 
-use nix::sys::signal::{Signal, killpg};
-use nix::unistd::{self, Pid};
+use nix::sys::signal::Signal;
+use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
+use nix::unistd;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::unix::pipe::Receiver;
 use tokio::process::{Child, Command};
+use tokio::signal::unix::{self, SignalKind};
 
 use crate::client::exchange::{drive, reason};
+use crate::log::optional;
 
+pub(crate) use foreground::{Foreground, Input, Outcome, SignalPolicy};
+use group::Group;
+pub(crate) use signals::{Signals, is_fatal};
 pub(crate) use tail::Tail;
 
 /// Octets read at a time.
 const READ_OCTETS: usize = 8 * 1024;
 /// Most reads once a program has ended: enough for what a pipe may hold, with some to spare.
 const LAST_READS_MAX: usize = 128;
+
+/// The last output of a program that tried to use the terminal.
+const NO_TERMINAL: &str = "killed: a program that the agent runs cannot use the terminal\n";
 
 /// Variables of the agent that its programs do not get: its tokens, and what systemd tells the
 /// agent alone.
@@ -45,7 +59,10 @@ const WITHHELD: [&str; 10] = [
 #[derive(Debug)]
 pub(crate) struct Program {
     child: Child,
-    pipe: Receiver,
+    /// `None` only during the drop.
+    pipe: Option<Receiver>,
+    /// SIGCHLD, if the agent has a terminal that could stop the program.
+    child_changes: Option<unix::Signal>,
     /// Whether anything still holds the pipe open for writing.
     is_open: bool,
     last_reads: usize,
@@ -73,7 +90,7 @@ impl Program {
     /// # Errors
     /// The reason in the words of Go, which operators match on.
     pub(crate) fn start(args: &[String], variables: &[(&str, &str)]) -> Result<Self, String> {
-        let [name, rest @ ..] = args else {
+        let [name, ..] = args else {
             return Err("no program is given".to_owned());
         };
         let failed = |error: io::Error| {
@@ -88,17 +105,16 @@ impl Program {
         };
         let (read, write) = io::pipe().map_err(failed)?;
         let pipe = Receiver::from_owned_fd(read.into()).map_err(failed)?;
-        let mut command = Command::new(name);
+        let child_changes = terminal::open().and_then(|_| unix::signal(SignalKind::child()).ok());
+        let mut command = Command::from(Group::command(args).map_err(failed)?);
         for variable in WITHHELD {
             command.env_remove(variable);
         }
         let child = command
-            .args(rest)
             .envs(variables.iter().copied())
             .stdin(Stdio::piped())
             .stderr(write.try_clone().map_err(failed)?)
             .stdout(write)
-            .process_group(0)
             .kill_on_drop(true)
             .spawn()
             .map_err(failed)?;
@@ -106,7 +122,8 @@ impl Program {
         drop(command);
         Ok(Self {
             child,
-            pipe,
+            pipe: Some(pipe),
+            child_changes,
             is_open: true,
             last_reads: 0,
         })
@@ -146,19 +163,24 @@ impl Program {
     /// The system does not tell how the program ended.
     pub(crate) async fn step(&mut self) -> Result<Step, String> {
         let mut buffer = vec![0; READ_OCTETS];
+        let pipe = self.pipe.as_mut().expect("only the drop takes the pipe");
         let count = loop {
+            let child_change = async { self.child_changes.as_mut()?.recv().await };
             tokio::select! {
                 biased;
                 ended = self.child.wait() => {
                     let status = ended.map_err(|it| format!("cannot wait for the program: {it}"))?;
                     self.last_reads += 1;
                     // Not through the runtime, which may not know yet that the pipe has something.
-                    match unistd::read(&self.pipe, &mut buffer) {
+                    match unistd::read(&*pipe, &mut buffer) {
                         Ok(count @ 1..) if self.last_reads <= LAST_READS_MAX => break count,
                         _ => return Ok(Step::End(status)),
                     }
                 }
-                read = self.pipe.read(&mut buffer), if self.is_open => match read {
+                Some(()) = child_change => if kill_if_stopped_by_terminal(&self.child) {
+                    return Ok(Step::Output(NO_TERMINAL.into()));
+                },
+                read = pipe.read(&mut buffer), if self.is_open => match read {
                     Ok(0) | Err(_) => self.is_open = false,
                     Ok(count) => break count,
                 },
@@ -172,9 +194,33 @@ impl Program {
 impl Drop for Program {
     fn drop(&mut self) {
         // A child has an id only until it is reaped, so the number still belongs to its group.
-        if let Some(group) = self.child.id().and_then(|id| i32::try_from(id).ok()) {
-            // It fails only where the whole group has ended by itself.
-            let _ = killpg(Pid::from_raw(group), Signal::SIGKILL);
+        if let Some(id) = self.child.id() {
+            Group::led_by(id).signal(Signal::SIGKILL);
+        }
+        if let Some(pipe) = self.pipe.take() {
+            optional(
+                "reading the output of a program's daemon",
+                drain::discard(pipe),
+            );
         }
     }
+}
+
+/// Kills the group of a child that waits for the terminal, as `sudo` and `ssh` do. It would never get it.
+fn kill_if_stopped_by_terminal(child: &Child) -> bool {
+    let Some(group) = child.id().map(Group::led_by) else {
+        return false;
+    };
+    let status = waitid(
+        Id::Pid(group.0),
+        WaitPidFlag::WSTOPPED | WaitPidFlag::WNOHANG,
+    );
+    let is_stopped = matches!(
+        status,
+        Ok(WaitStatus::Stopped(_, Signal::SIGTTIN | Signal::SIGTTOU))
+    );
+    if is_stopped {
+        group.signal(Signal::SIGKILL);
+    }
+    is_stopped
 }

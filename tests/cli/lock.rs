@@ -125,14 +125,6 @@ async fn a_long_command_runs_and_a_hangup_leaves_no_worker_behind() {
     let worker = "(trap '' HUP; echo held; exec sleep 60); true";
     let script = format!("{worker} # {}", "x".repeat(10_000));
     let holder = holder(agent.http_address(), "", &script).await;
-    // A signal that came before the command listens would end it at once.
-    let status = format!("/proc/{}/status", holder.0.id().unwrap());
-    eventually(async || {
-        let status = std::fs::read_to_string(&status).unwrap();
-        let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:"));
-        u64::from_str_radix(caught.unwrap().trim(), 16).unwrap() & 1 == 1
-    })
-    .await;
     holder.signal("HUP");
     assert_eq!(holder.finish().await.code, 0);
     stop_clean(agent).await;

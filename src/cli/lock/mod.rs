@@ -1,30 +1,29 @@
 //! `herald lock`: runs a program while a session holds a lock, or a place in a semaphore.
 //!
-//! `protocol` has the keys, `handler` the program.
+//! `protocol` has the keys.
 //!
 //! **Invariant**: the program starts after the lock is acquired, and has ended before the lock is released.
 //! It is stopped one TTL after the last renewal; servers keep a session for twice as long.
 
-mod handler;
 mod protocol;
 
 use std::convert::Infallible;
 use std::io::{self, Write as _};
+use std::os::unix::process::ExitStatusExt as _;
 use std::pin::pin;
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use anyhow::{Context, Error, Result, bail, ensure};
+use anyhow::{Context, Error, Result, anyhow, bail, ensure};
+use nix::sys::signal::Signal;
 
-use self::handler::{Handler, judge};
 use self::protocol::Lock;
 use super::connection::{Connection, ServerRead};
-use super::interruption::Interruption;
 use super::text::escape_lines;
 use super::{Exit, block_on, explain, flags, print};
 use crate::client::kv::KvClient;
 use crate::client::session::{Behavior, SessionClient, SessionLoss};
-use crate::program::shell;
+use crate::program::{Foreground, Input, Outcome, SignalPolicy, Signals, shell};
 use crate::types::duration::{self, Span};
 use crate::types::excerpt::head;
 
@@ -33,10 +32,16 @@ const NAMED_OCTETS_MAX: usize = 512;
 /// TTL of the session, and the limit of each request.
 const TTL: Duration = Duration::from_secs(15);
 const ACQUISITION_FAILED: &str = "Lock acquisition failed";
+const SIGNAL_POLICY: SignalPolicy = SignalPolicy {
+    interrupts: |signal| matches!(signal, Signal::SIGINT | Signal::SIGTERM),
+    // A suspended command would renew no session, yet its program would go on at `fg`.
+    may_suspend: false,
+};
 
 /// Waits for the lock of a prefix, runs a program with `CONSUL_LOCK_HELD=true`, and releases the lock.
 /// If the lock is lost or this command is interrupted, the program's process group gets SIGTERM, and
-/// SIGKILL five seconds later. Reads are always consistent: -stale has no effect.
+/// SIGKILL five seconds later. Other signals are passed on, and the program may ask at the terminal.
+/// Reads are always consistent: -stale has no effect.
 #[derive(Debug, clap::Parser)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(super) struct Options {
@@ -56,7 +61,7 @@ pub(super) struct Options {
     /// Name of the session. Default: one that tells program and prefix.
     #[arg(long, value_name = "name")]
     name: Option<String>,
-    /// Let the program read standard input. If that is a terminal, the program gets no process group.
+    /// Let the program read standard input.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     pass_stdin: bool,
     /// Run the program through a shell; -shell=false runs it itself.
@@ -121,7 +126,7 @@ impl Options {
 impl Job<'_> {
     /// Goes from the creation of the session to its end, and tells whether the program succeeded.
     async fn run(&self) -> Result<bool> {
-        let mut interruption = Interruption::listen()?;
+        let mut signals = Signals::listen()?;
         let mut http = self.options.connection.client()?;
         http.limit = TTL;
         let mut parameters = self.options.read.datacenter();
@@ -138,7 +143,7 @@ impl Job<'_> {
             session: session.id.clone(),
         };
         let renewal = sessions.keep_alive(&session);
-        let outcome = Box::pin(self.hold(&lock, renewal, &mut interruption)).await;
+        let outcome = Box::pin(self.hold(&lock, renewal, &mut signals)).await;
         // Also after a failure: an acquisition that was given up may have gone through.
         let released = lock.release().await;
         // A session that cannot be destroyed ends by its TTL.
@@ -158,7 +163,7 @@ impl Job<'_> {
         &self,
         lock: &Lock,
         renewal: impl Future<Output = Result<Infallible, SessionLoss>>,
-        interruption: &mut Interruption,
+        signals: &mut Signals,
     ) -> Result<bool> {
         let mut renewal = pin!(renewal);
         self.tell(&match (self.limit, self.prefix) {
@@ -168,7 +173,7 @@ impl Job<'_> {
         self.tell("Attempting lock acquisition");
         let acquired = tokio::select! {
             biased;
-            () = interruption.wait() => Ok(false),
+            () = signals.interrupted() => Ok(false),
             Err(loss) = &mut renewal => Err(loss.into()),
             acquired = lock.acquire(self.timeout) => acquired,
         };
@@ -177,39 +182,56 @@ impl Job<'_> {
             "Shutdown triggered or timeout during lock acquisition"
         );
         self.tell("Starting handler");
-        let mut handler = match Handler::start(&self.words(), self.options.pass_stdin) {
-            Ok(handler) => handler,
+        let mut program = match self.start() {
+            Ok(program) => program,
             Err(error) => return Ok(report("Error starting handler", Err(error))),
         };
-        let loss = tokio::select! {
-            status = handler.wait() => {
-                self.tell("Child terminated, releasing lock");
-                return Ok(report_status(status));
-            }
-            () = interruption.wait() => None,
-            Err(loss) = renewal => Some(loss.into()),
-            Err(loss) = lock.monitor(self.retries) => Some(loss),
+        let failure = tokio::select! {
+            outcome = program.wait(signals) => match outcome {
+                Outcome::Ended(status) => {
+                    self.tell("Child terminated, releasing lock");
+                    return Ok(report_status(status));
+                }
+                Outcome::Interrupted => None,
+                Outcome::NeedsTerminal => {
+                    let error = anyhow!("it needs the terminal, but this command runs in the background");
+                    Some(("Handler stopped", error))
+                }
+            },
+            Err(loss) = renewal => Some(("Lock lost", loss.into())),
+            Err(loss) = lock.monitor(self.retries) => Some(("Lock lost", loss)),
         };
-        Ok(self.stop(handler, loss).await)
+        Ok(self.stop(program, failure).await)
     }
 
-    /// Ends the program after a loss of the lock, or else an interruption.
-    async fn stop(&self, mut handler: Handler, loss: Option<Error>) -> bool {
+    fn start(&self) -> Result<Foreground> {
+        let (words, variables) = (self.words(), [("CONSUL_LOCK_HELD", "true")]);
+        let input = if self.options.pass_stdin {
+            Input::Inherited
+        } else {
+            Input::Null
+        };
+        let program = Foreground::start(&words, &variables, input, SIGNAL_POLICY);
+        program.with_context(|| format!("exec: {:?}", words[0]))
+    }
+
+    /// Ends the program after a failure with this title, or else an interruption.
+    async fn stop(&self, mut program: Foreground, failure: Option<(&str, Error)>) -> bool {
         // The signals come first: output to a full pipe would keep the program alive.
-        let has_ended = handler.terminate().await;
-        if let Some(loss) = loss {
-            report("Lock lost", Err(loss));
-            self.tell("Lock lost, killing child");
+        let end = program.terminate().await;
+        if let Some((title, error)) = failure {
+            report(title, Err(error));
+            self.tell(&format!("{title}, killing child"));
         } else {
             self.tell("Shutdown triggered, killing child");
         }
-        self.tell(&format!("Terminating child pid {}", handler.id));
-        if has_ended {
-            self.tell("Child terminated");
+        self.tell(&format!("Terminating child pid {}", program.id()));
+        if end.was_killed {
+            self.tell(&format!("Killing child pid {}", program.id()));
         } else {
-            self.tell(&format!("Killing child pid {}", handler.id));
+            self.tell("Child terminated");
         }
-        report_status(handler.wait().await)
+        report_status(end.status)
     }
 
     fn name(&self) -> String {
@@ -241,8 +263,15 @@ impl Job<'_> {
     }
 }
 
-fn report_status(status: io::Result<ExitStatus>) -> bool {
-    let outcome = status.map_err(Error::from).and_then(judge);
+/// Reports a failed program in the words of Go, and tells whether it succeeded.
+fn report_status(status: ExitStatus) -> bool {
+    let outcome = match (status.code(), status.signal().map(Signal::try_from)) {
+        (Some(0), _) => Ok(()),
+        (Some(code), _) => Err(anyhow!("exit status {code}")),
+        (_, Some(Ok(Signal::SIGTERM))) => Err(anyhow!("signal: terminated")),
+        (_, Some(Ok(Signal::SIGKILL))) => Err(anyhow!("signal: killed")),
+        _ => Err(anyhow!(status)),
+    };
     report("Error running handler", outcome)
 }
 

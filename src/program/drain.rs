@@ -1,0 +1,36 @@
+//! Keeps the output pipe of a finished program readable for the daemons that it has started.
+//!
+//! A write to a pipe without a reader raises SIGPIPE. So a `cat` discards the output until the last writer has
+//! gone. Unlike a task, it outlives a restart of the agent and takes none of its descriptors.
+
+use std::fs::File;
+use std::io;
+use std::process::Stdio;
+
+use nix::unistd;
+use tokio::net::unix::pipe::Receiver;
+use tokio::process::Command;
+use tokio::runtime::Handle;
+
+use super::group::Group;
+
+/// Discards all further output of `pipe`. Starts nothing if no writer is left, which is the usual case.
+pub(super) fn discard(pipe: Receiver) -> io::Result<()> {
+    if unistd::read(&pipe, &mut [0]) == Ok(0) {
+        return Ok(());
+    }
+    let mut pipe = File::from(pipe.into_blocking_fd()?);
+    let mut cat = Command::from(Group::command(&["cat".to_owned()])?);
+    cat.stdin(pipe.try_clone()?)
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
+    // The runtime reaps a child whose handle is dropped.
+    if Handle::try_current().is_ok() && cat.spawn().is_ok() {
+        return Ok(());
+    }
+    // An image may have no `cat`. The thread ends with the last writer, so no stop can wait for it.
+    let thread = std::thread::Builder::new().name("herald-drain".to_owned());
+    thread
+        .spawn(move || io::copy(&mut pipe, &mut io::sink()))
+        .map(drop)
+}

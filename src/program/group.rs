@@ -1,0 +1,40 @@
+//! The process group that every child program leads.
+
+use std::io;
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
+
+use nix::errno::Errno;
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
+
+/// A process group, named by the process id of its leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Group(pub(super) Pid);
+
+impl Group {
+    /// Makes a command that runs `args` as the leader of a new group.
+    pub(super) fn command(args: &[String]) -> io::Result<Command> {
+        let (name, rest) = args
+            .split_first()
+            .ok_or_else(|| io::Error::other("no program is given"))?;
+        let mut command = Command::new(name);
+        command.args(rest).process_group(0);
+        Ok(command)
+    }
+
+    pub(super) fn led_by(process_id: u32) -> Self {
+        Self(Pid::from_raw(process_id.cast_signed()))
+    }
+
+    /// Sends `signal` to all its processes.
+    pub(super) fn signal(self, signal: Signal) {
+        // This fails only if no process is left that may be signalled.
+        let _ = killpg(self.0, signal);
+    }
+
+    /// Whether it has a process. One of another user counts, as after `sudo`.
+    pub(super) fn exists(self) -> bool {
+        killpg(self.0, None) != Err(Errno::ESRCH)
+    }
+}

@@ -1,0 +1,301 @@
+//! Child programs: their process groups, signals, pipes and terminal.
+
+use std::process::Stdio;
+
+use herald_testkit::Directory;
+use serde_json::json;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::process::Child;
+use tokio::time::timeout;
+
+use super::agent::Running;
+use super::{LIMIT, ask, command, finish, herald, program, signal};
+use crate::support::agent::TestAgent;
+use crate::support::eventually;
+
+/// The commands that run a script in the foreground, without that script.
+const LOCK: &str = "$HERALD lock p";
+const WATCH: &str = "$HERALD watch -type=key -key=k";
+const CONTAINER: &str = "$HERALD container sh -c";
+
+/// Asks for a password as `sudo` and `ssh` do. The failure at its end also ends a watch.
+const PROMPT: &str = "stty -echo </dev/tty; echo asking; read word </dev/tty; stty echo </dev/tty; \
+                      echo got $word; exit 1";
+
+/// A shell script in which `$HERALD` is the program and `$SCRIPT` a further script.
+struct Shell {
+    child: Child,
+    output: String,
+}
+
+impl Shell {
+    fn start(agent: &TestAgent, line: &str, script: &str) -> Self {
+        Self::start_by(["sh", "-c", line], agent, script)
+    }
+
+    /// Starts it on a terminal of its own, which gets the input as typed keys.
+    fn on_terminal(agent: &TestAgent, line: &str, script: &str) -> Self {
+        Self::start_by(["script", "-qec", line, "/dev/null"], agent, script)
+    }
+
+    fn start_by<const N: usize>(words: [&str; N], agent: &TestAgent, script: &str) -> Self {
+        let mut command = command(words[0].as_ref(), &words[1..]);
+        command
+            .env("HERALD", program())
+            .env("SCRIPT", script)
+            .env("SHELL", "/bin/sh")
+            .env("CONSUL_HTTP_ADDR", agent.http_address().to_string())
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
+        Self {
+            child: command.spawn().unwrap(),
+            output: String::new(),
+        }
+    }
+
+    /// Reads the output up to `text`.
+    async fn expect(&mut self, text: &str) {
+        let (stdout, start) = (self.child.stdout.as_mut().unwrap(), self.output.len());
+        let read = async {
+            while !self.output[start..].ends_with(text) {
+                self.output.push(stdout.read_u8().await?.into());
+            }
+            std::io::Result::Ok(())
+        };
+        let read = timeout(LIMIT, read).await;
+        assert!(
+            matches!(read, Ok(Ok(()))),
+            "no {text:?} in {:?}",
+            self.output
+        );
+    }
+
+    async fn press(&mut self, keys: &str) {
+        let stdin = self.child.stdin.as_mut().unwrap();
+        stdin.write_all(keys.as_bytes()).await.unwrap();
+    }
+
+    fn signal(&self, name: &str) {
+        signal(self.child.id().unwrap(), name);
+    }
+
+    /// Waits until every process that has the output has ended, and returns all of it.
+    async fn finish(mut self) -> String {
+        let rest = self
+            .child
+            .stdout
+            .as_mut()
+            .unwrap()
+            .read_to_string(&mut self.output);
+        timeout(LIMIT, rest)
+            .await
+            .expect("all processes end")
+            .unwrap();
+        self.output
+    }
+}
+
+#[tokio::test]
+async fn a_daemon_of_a_handler_a_check_or_exec_can_write_even_after_the_agent_has_stopped() {
+    let directory = Directory::new();
+    // For each file that the test creates, the daemon writes more than a pipe holds. It ends with the directory.
+    let daemon = r#"cd "$(dirname "$0")"; for step in running stopped; do
+        until [ -e $step ]; do [ -e "$0" ] || exit; sleep 0.05; done
+        head -c 200000 /dev/zero && echo $step >>$1; done"#;
+    let daemon = directory.write("daemon", daemon);
+    let start = |name: &str| format!("nohup sh {} {name} & echo started {name}", daemon.display());
+    let config = json!({
+        "disable_remote_exec": false, "enable_local_script_checks": true,
+        "watches": [{"type": "key", "key": "k", "args": ["sh", "-c", start("handler")]}],
+        "check": {"name": "c", "args": ["sh", "-c", start("check")], "interval": "1h"},
+    });
+    let config = directory.write("agent.json", &config.to_string());
+    let mut agent = Running::start(
+        program(),
+        &["-dev", "-config-file", config.to_str().unwrap()],
+    )
+    .await;
+    agent
+        .lines_with(&[&["started handler"], &["check is now passing"]])
+        .await;
+    let address = format!("-http-addr=127.0.0.1:{}", agent.ports().0);
+    eventually(async || {
+        herald(&["exec", &address, "-wait=1s", &start("exec")])
+            .await
+            .out
+            .contains("started exec")
+    })
+    .await;
+
+    let all_wrote = async |step: &str| {
+        directory.write(step, "");
+        let has_written = |name: &&str| directory.lines(name).iter().any(|line| line == step);
+        eventually(async || ["handler", "check", "exec"].iter().all(has_written)).await;
+    };
+    all_wrote("running").await;
+    agent.end("TERM").await;
+    all_wrote("stopped").await;
+}
+
+#[tokio::test]
+async fn lock_and_container_pass_signals_on() {
+    let agent = TestAgent::settled().await;
+    let names = ["HUP", "QUIT", "USR1", "USR2", "ALRM", "WINCH"];
+    // The worker ignores the signals, and the shell waits again after each trap.
+    let script = format!(
+        "all='{}'; trap '' $all; sleep 60 & for name in $all; do trap \"echo $name\" $name; done; \
+         echo ready; until wait; do :; done",
+        names.join(" ")
+    );
+    for runner in [LOCK, CONTAINER] {
+        let mut shell = Shell::start(&agent, &format!("exec {runner} \"$SCRIPT\""), &script);
+        shell.expect("ready\n").await;
+        for name in names {
+            shell.signal(name);
+            shell.expect(&format!("{name}\n")).await;
+        }
+        shell.signal("TERM");
+        shell.finish().await;
+    }
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn no_worker_outlives_a_watch_or_container_that_a_signal_ends() {
+    let agent = TestAgent::settled().await;
+    for runner in [WATCH, CONTAINER] {
+        for name in ["TERM", "HUP", "KILL"] {
+            let line = format!("exec {runner} \"$SCRIPT\"");
+            let mut shell = Shell::start(&agent, &line, "sleep 60 & echo ready; wait");
+            shell.expect("ready\n").await;
+            // The second child is the shell that waits for the command's death.
+            let children = format!("/proc/{0}/task/{0}/children", shell.child.id().unwrap());
+            let count = || {
+                std::fs::read_to_string(&children)
+                    .unwrap()
+                    .split_whitespace()
+                    .count()
+            };
+            eventually(async || name != "KILL" || count() == 2).await;
+            shell.signal(name);
+            shell.finish().await;
+        }
+    }
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn a_program_inherits_what_nohup_ignores_and_no_blocked_signal() {
+    let agent = TestAgent::settled().await;
+    for runner in ["lock -shell=false p", "container"] {
+        let line = format!("nohup $HERALD {runner} grep -E '^Sig(Blk|Ign)' /proc/self/status");
+        let output = Shell::start(&agent, &line, "").finish().await;
+        let masks = output
+            .lines()
+            .map(|line| u64::from_str_radix(&line[8..], 16).unwrap());
+        let masks: Vec<u64> = masks.collect();
+        // Bit 0 is SIGHUP and bit 12 SIGPIPE, which herald itself ignores.
+        assert_eq!((masks[0], masks[1] & 0x1001), (0, 1), "{runner}: {output}");
+    }
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn a_watch_does_not_wait_for_a_daemon_that_keeps_its_input_open() {
+    let agent = TestAgent::settled().await;
+    agent.put("/v1/kv/k", json!("x".repeat(200_000))).await;
+    let script = "exec 3<&0; sleep 60 >/dev/null 2>&1 & echo $!; exit 1";
+    let output = Shell::start(&agent, &format!("{WATCH} \"$SCRIPT\""), script)
+        .finish()
+        .await;
+    signal(output.trim().parse().unwrap(), "KILL");
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn a_real_time_signal_that_ends_the_program_of_a_container_is_its_exit_code() {
+    let arguments = ["container", "sh", "-c", "kill -40 $$"];
+    finish(command(program(), &arguments)).await.is(168, "", "");
+}
+
+#[tokio::test]
+#[ignore = "needs script of util-linux"]
+async fn a_program_can_ask_at_the_terminal_which_then_returns_to_the_caller() {
+    let agent = TestAgent::settled().await;
+    for runner in [LOCK, "$HERALD lock -pass-stdin p", WATCH, CONTAINER] {
+        let line = format!("{runner} \"$SCRIPT\"; read next; echo then $next");
+        let mut shell = Shell::on_terminal(&agent, &line, PROMPT);
+        shell.expect("asking").await;
+        // ^Z must not leave the program stopped: no shell here could resume it.
+        shell.press("\x1a").await;
+        shell.press("secret\n").await;
+        shell.expect("got secret").await;
+        shell.press("more\n").await;
+        shell.expect("then more").await;
+        shell.finish().await;
+    }
+    ask(&agent, "kv get -recurse").await.is(0, "", "");
+    agent.stop().await;
+}
+
+#[tokio::test]
+#[ignore = "needs script of util-linux"]
+async fn ctrl_c_at_a_prompt_releases_the_lock_restores_the_echo_and_reaches_the_caller() {
+    let agent = TestAgent::settled().await;
+    let line = format!("trap 'echo interrupted' INT; {LOCK} \"$SCRIPT\"; stty -a");
+    let mut shell = Shell::on_terminal(&agent, &line, &format!("sleep 60 & {PROMPT}"));
+    shell.expect("asking").await;
+    shell.press("\x03").await;
+    let output = shell.finish().await;
+    assert!(
+        output.contains("interrupted") && output.contains(" echo "),
+        "{output}"
+    );
+    ask(&agent, "kv get -recurse").await.is(0, "", "");
+    agent.stop().await;
+}
+
+#[tokio::test]
+#[ignore = "needs script of util-linux"]
+async fn a_background_lock_whose_program_needs_the_terminal_is_released() {
+    let agent = TestAgent::settled().await;
+    let line = format!("set -m; {LOCK} \"$SCRIPT\" & wait");
+    let output = Shell::on_terminal(&agent, &line, PROMPT).finish().await;
+    assert!(output.contains("it needs the terminal"), "{output}");
+    ask(&agent, "kv get -recurse").await.is(0, "", "");
+    agent.stop().await;
+}
+
+#[tokio::test]
+#[ignore = "needs script of util-linux"]
+async fn ctrl_z_suspends_a_watch_with_its_program_until_fg() {
+    let agent = TestAgent::settled().await;
+    let line = format!("set -m; {WATCH} \"$SCRIPT\"; echo suspended; fg");
+    let mut shell = Shell::on_terminal(&agent, &line, PROMPT);
+    shell.expect("asking").await;
+    shell.press("\x1a").await;
+    shell.expect("suspended").await;
+    shell.press("secret\n").await;
+    shell.expect("got secret").await;
+    shell.finish().await;
+    agent.stop().await;
+}
+
+#[tokio::test]
+#[ignore = "needs script of util-linux"]
+async fn a_handler_that_asks_at_the_terminal_of_its_agent_fails_at_once() {
+    let (agent, directory) = (TestAgent::start().await, Directory::new());
+    let config = json!({"watches": [{"type": "nodes", "args": ["sh", "-c", PROMPT]}],
+        "ports": {"dns": -1, "http": -1, "serf_lan": 0, "serf_wan": 0, "server": 0}});
+    let config = directory.write("agent.json", &config.to_string());
+    // A hangup only reloads an agent, so `timeout` ends it if the test fails.
+    let line = format!(
+        "exec timeout --foreground 40 $HERALD agent -dev -config-file {}",
+        config.display()
+    );
+    let mut shell = Shell::on_terminal(&agent, &line, "");
+    shell.expect("cannot use the terminal").await;
+    shell.press("\x03").await;
+    shell.finish().await;
+    agent.stop().await;
+}
