@@ -27,6 +27,7 @@ mod keys;
 mod load;
 mod locks;
 mod network;
+mod restart;
 mod watchers;
 
 /// An API and the pools behind it.

@@ -4,6 +4,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::api::{Api, Servers, Views};
 use crate::config::Config;
@@ -16,6 +17,10 @@ use crate::metrics::Metrics;
 use crate::store::{Reader, open_client};
 use crate::task::Tasks;
 use crate::types::{Datacenter, Member, MemberStatus};
+
+/// Longest time for which a restarted client agent keeps HTTP requests waiting until it knows a server again.
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(1);
+const REJOIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Shared state behind the servers that the LAN pool knows, now and later, with the views that feed
 /// DNS. Herald's servers and others are asked alike.
@@ -50,6 +55,20 @@ pub(super) fn open_api(
         }
     });
     (api, reader, views)
+}
+
+/// Waits until a restarted client agent knows a server again, for at most [`REJOIN_TIMEOUT`].
+///
+/// Requests have queued in the HTTP socket during the restart, among them renewals of sessions and the reads of
+/// lock holders. Served at once, they would all fail for lack of a server.
+pub(super) async fn wait_for_rejoin(lan: &Pool, api: &Api) {
+    let rejoined = async {
+        while lan.rejoins() && api.known_servers() == Some(0) {
+            tokio::time::sleep(REJOIN_POLL_INTERVAL).await;
+        }
+    };
+    // Without a server, the agent's own endpoints must still be served.
+    drop(tokio::time::timeout(REJOIN_TIMEOUT, rejoined).await);
 }
 
 /// Gives a server the other living servers of its datacenter, now and later.

@@ -330,6 +330,7 @@ async fn start_parts(
     let methods = Methods::new(api.clone(), membership.clone());
     let handlers = handlers(methods, raft.as_ref());
     let reader = opened.reader;
+    client::wait_for_rejoin(lan, &api).await;
     let dependencies = http::Dependencies {
         api,
         control,

@@ -248,6 +248,10 @@ struct Signals {
     interrupt: Signal,
     terminate: Signal,
     hangup: Signal,
+    /// SIGUSR2: a stop after which the agent comes back.
+    restart: Signal,
+    /// SIGUSR1, at which Consul prints its metrics. Scripts that send it must not kill the agent.
+    _ignored: Signal,
 }
 
 impl Signals {
@@ -256,6 +260,8 @@ impl Signals {
             interrupt: signal(SignalKind::interrupt())?,
             terminate: signal(SignalKind::terminate())?,
             hangup: signal(SignalKind::hangup())?,
+            restart: signal(SignalKind::user_defined2())?,
+            _ignored: signal(SignalKind::user_defined1())?,
         })
     }
 
@@ -279,6 +285,11 @@ impl Signals {
                 _ = self.terminate.recv() => {
                     tracing::info!(target: "herald::agent", "Caught signal: signal=terminated");
                     return asked(leave.on_terminate);
+                }
+                _ = self.restart.recv() => {
+                    // No key can make this a leave, which would end the node's services, sessions and locks.
+                    tracing::info!(target: "herald::agent", "Caught signal: signal=user defined signal 2; stopping for a restart");
+                    return asked(false);
                 }
                 _ = self.hangup.recv() => {
                     tracing::info!(target: "herald::agent", "Caught signal: signal=hangup; reloading the configuration");

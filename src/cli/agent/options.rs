@@ -7,7 +7,8 @@ use clap::{Arg, ArgAction, ArgMatches, value_parser};
 
 use crate::config::{Format, Setting, SettingValue};
 
-/// Runs an agent until it is interrupted: registration over HTTP, answers over DNS.
+/// Runs an agent until it is interrupted: registration over HTTP, answers over DNS. SIGHUP reloads it. SIGUSR2
+/// stops it for a restart: it does not leave the cluster, so its services, sessions and locks stay.
 #[derive(Debug, clap::Parser)]
 #[command(args = FLAGS.iter().map(Flag::argument))]
 pub(in crate::cli) struct Options {

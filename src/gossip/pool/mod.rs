@@ -123,6 +123,11 @@ impl Pool {
         &self.shared.name
     }
 
+    /// Whether it knew other members when the agent last stopped, and so rejoins them by itself.
+    pub fn rejoins(&self) -> bool {
+        self.shared.rejoins
+    }
+
     /// All members in the order of their names, as last published; never waits.
     pub fn members(&self) -> Arc<[Member]> {
         Arc::clone(&self.shared.members.load())

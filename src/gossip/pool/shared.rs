@@ -92,6 +92,8 @@ pub(super) struct QueryAnswers {
 
 /// State that the tasks of a pool share.
 pub(super) struct Shared {
+    /// Whether other members were alive when the agent last stopped.
+    pub(super) rejoins: bool,
     pub(super) scope: Scope,
     /// Where it listens.
     pub(super) address: SocketAddr,

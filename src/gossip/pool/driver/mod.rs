@@ -137,6 +137,7 @@ impl Driver {
         }
         let shared = Arc::new(Shared {
             scope: config.scope,
+            rejoins: remembered.alive.keys().any(|it| *it != config.own.name),
             address,
             name: config.own.name,
             admission,

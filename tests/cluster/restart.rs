@@ -1,0 +1,82 @@
+//! Restarts of a client agent, as for an upgrade.
+
+use std::net::SocketAddr;
+
+use herald_testkit::Signal;
+use hyper::Method;
+use hyper::body::Bytes;
+use serde_json::{Value, json};
+
+use crate::cli::lock::{Contender, HOLD};
+use crate::cli::program;
+use crate::support::cluster::{PATIENT, Server, TestCluster, within};
+
+/// Returns the signal that the shipped unit sends at `systemctl restart`.
+fn restart_signal() -> Signal {
+    let mut unit = include_str!("../../packaging/systemd/herald.service").lines();
+    let name = unit.find_map(|line| line.strip_prefix("RestartKillSignal="));
+    name.unwrap().parse().unwrap()
+}
+
+/// Returns the lock, the sessions and the instance with their indexes, which any interruption would change.
+async fn state(server: &Server) -> Vec<Value> {
+    let mut state = Vec::new();
+    for path in [
+        "kv/p/.lock",
+        "session/list",
+        "catalog/service/web",
+        "health/checks/web",
+    ] {
+        state.push(server.get(&format!("/v1/{path}")).await.unwrap_or_default());
+    }
+    // This field changes with time alone.
+    for session in state[1].as_array_mut().into_iter().flatten() {
+        session["ExpiresIn"].take();
+    }
+    state
+}
+
+#[tokio::test]
+async fn a_lock_and_a_service_outlast_ten_restarts_and_end_with_a_stop() {
+    // A busy machine may take longer for a restart than the shortened timers of gossip allow.
+    let cluster = TestCluster::start_with(1, &[PATIENT]).await;
+    let (server, mut client) = (&cluster.servers[0], cluster.client("c1", 9));
+    let web = json!({"Name": "web", "Check": {"TTL": "1h", "Status": "passing"}});
+    within(async || client.put("/v1/agent/service/register", &web).await.is_ok()).await;
+    // This session also ends if the service's check is ever critical or missing.
+    let session = json!({"Checks": ["serfHealth", "service:web"]});
+    within(async || client.put("/v1/session/create", &session).await.is_ok()).await;
+    // The restarts follow each other so closely that the holder may miss the agent many times in a row.
+    let address = SocketAddr::from((client.ip, 8500));
+    let holder = Contender::start(program(), address, "-monitor-retry=20", HOLD);
+    let holder = holder.says("held").await;
+    let before = state(server).await;
+    assert!(
+        before[0][0]["Session"].is_string() && before[1][1].is_object(),
+        "{before:?}"
+    );
+
+    for _ in 0..10 {
+        client.signal(restart_signal());
+        client.ended().await;
+        client.start();
+        // The first request that the new agent answers already reaches a server.
+        let mut first = None;
+        within(async || {
+            let answer = client
+                .http()
+                .send(Method::GET, "/v1/kv/p/.lock", Bytes::new())
+                .await;
+            first = answer.ok();
+            first.is_some()
+        })
+        .await;
+        assert_eq!(first.unwrap().status, 200);
+        assert_eq!(state(server).await, before);
+    }
+    holder.finish().await.is(0, "", "");
+    assert_eq!(client.log().matches("Exit code: code=0").count(), 10);
+
+    client.terminate().await;
+    within(async || state(server).await[1..] == [json!([]), json!([]), json!([])]).await;
+}
