@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use herald_testkit::Directory;
 use serde_json::json;
 
-use crate::support::cluster::{Server, TestCluster, within};
+use crate::support::cluster::{PATIENT, Server, TestCluster, within};
 use crate::support::load::Load;
 use crate::support::loopback;
 
@@ -36,6 +36,25 @@ async fn three_servers_choose_one_and_each_takes_and_answers_everything() {
         assert_eq!(server.extended_errors("one").await, [] as [u16; 0]);
     }
     cluster.same_catalogs().await;
+}
+
+#[tokio::test]
+async fn a_bootstrap_logs_no_warning_even_if_the_first_server_has_to_wait() {
+    let (mut cluster, flags) = (TestCluster::empty(), ["-bootstrap-expect=3", PATIENT]);
+    let first = cluster.add(1, &flags);
+    within(async || first.figure("herald_local_sync_failures_total").await > Some(0)).await;
+    cluster.add(2, &flags);
+    cluster.add(3, &flags);
+    cluster.elects().await;
+    for server in &cluster.servers {
+        // A busy machine may cause other warnings.
+        let log = server.log();
+        let warnings = [
+            "telling the catalog failed",
+            "refused a connection for Raft",
+        ];
+        assert!(!warnings.iter().any(|text| log.contains(text)), "{log}");
+    }
 }
 
 #[tokio::test]

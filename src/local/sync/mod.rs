@@ -36,6 +36,19 @@ const OPERATIONS_MAX: usize = 128;
 /// Time that an agent has to find a server before the log says that it knows none.
 const JOINS: Duration = Duration::from_secs(10);
 
+/// Time that a new cluster has to get its first leader before the log says that it has none. People start
+/// servers by hand, one after the other.
+const BOOTSTRAP_GRACE: Duration = Duration::from_secs(300);
+
+/// Whether `error` is normal for an agent of this `age` that has not reached the catalog yet.
+fn is_normal_at_start(error: &MethodError, age: Duration) -> bool {
+    match error {
+        MethodError::NoServers => age < JOINS,
+        // A client agent gets this error only as the text of a server.
+        _ => age < BOOTSTRAP_GRACE && error.to_string().ends_with("No cluster leader"),
+    }
+}
+
 /// Sends differences to the catalog.
 pub(super) struct Sync {
     pub(super) shared: Arc<Shared>,
@@ -77,6 +90,7 @@ impl Sync {
         let mut compare_at = begin;
         let mut pause = self.config.retry_min;
         let mut told = LastFailure::default();
+        let mut has_synced = false;
         let mut held = DeferredEntries::new(&self.config);
         loop {
             tokio::select! {
@@ -90,6 +104,7 @@ impl Sync {
             }
             match self.round(compare_at, &mut held).await {
                 Ok(compared) => {
+                    has_synced = true;
                     tell_of(held.settle(&self.config));
                     if told.success() {
                         tracing::info!("the catalog is told again");
@@ -102,8 +117,8 @@ impl Sync {
                 }
                 Err(error) => {
                     self.counts.failures.inc();
-                    let young = clock::now().saturating_duration_since(begin) < JOINS;
-                    if !(young && error == MethodError::NoServers) && told.failure(&error) {
+                    let age = clock::now().saturating_duration_since(begin);
+                    if (has_synced || !is_normal_at_start(&error, age)) && told.failure(&error) {
                         tracing::warn!("telling the catalog failed, will retry: {error}");
                     }
                     self.pause(pause).await;

@@ -49,6 +49,9 @@ const SHORT_OCTETS_MAX: usize = 1 << 20;
 /// Addresses that were logged, at most; after that all may be logged again.
 const TOLD_MAX: usize = 1_024;
 
+/// End of the reason for refusing a caller that has no cluster id.
+const NO_CLUSTER_YET: &str = "is in no cluster yet";
+
 /// Serves other servers' connections.
 pub(super) struct Server {
     id: ServerId,
@@ -209,7 +212,7 @@ impl Server {
             }
             (Some(theirs), None) => Ok(Some(theirs)),
             (None, _) => {
-                let text = format!("{from} is in no cluster yet");
+                let text = format!("{from} {NO_CLUSTER_YET}");
                 Err(Rejection(Refusal::Cluster, text))
             }
             (Some(_), Some(_)) => Ok(None),
@@ -222,7 +225,8 @@ impl Server {
         if told.len() >= TOLD_MAX {
             told.clear();
         }
-        if told.insert(peer.ip()) {
+        // During a bootstrap a server can call before it has the cluster's id. It retries by itself.
+        if !text.ends_with(NO_CLUSTER_YET) && told.insert(peer.ip()) {
             tracing::warn!("refused a connection for Raft of {peer}: {text}");
         } else {
             tracing::debug!("refused a connection for Raft of {peer}: {text}");
