@@ -213,6 +213,57 @@ mod rfc8020 {
         }
         agent.stop().await;
     }
+
+    #[tokio::test]
+    async fn a_name_that_means_nothing_does_not_exist() {
+        let agent = TestAgent::with(r#"{"alt_domain": "alt.inner.consul"}"#).await;
+        register_web(&agent).await;
+        for name in ["web", "web.dc1", "a.b.c", "web.dc", "addr.web", "ns.dc1"] {
+            let answer = agent.ask(&format!("{name}.consul A")).await;
+            assert!(is_nxdomain(&answer), "{answer}");
+            assert_eq!(answer.message.authorities[0].name.to_ascii(), "consul.");
+        }
+        assert!(is_nodata(&agent.ask("inner.consul A").await));
+        let answer = agent.ask("0a000001.addr.web.consul AAAA").await;
+        assert_eq!(answer.message.authorities[0].name.to_ascii(), "consul.");
+        agent.stop().await;
+    }
+
+    #[tokio::test]
+    async fn a_client_agent_without_servers_still_ends_no_search_list() {
+        let server = TestAgent::settled().await;
+        let config = json!({"server": false, "retry_join": [server.lan()]}).to_string();
+        let client = TestAgent::try_named("c1", &config).await.unwrap();
+        eventually(async || !client.ask("n1.node.consul A").await.data().is_empty()).await;
+        eventually(async || is_nxdomain(&client.ask("web.consul A").await)).await;
+        server.stop().await;
+        // Once the list of datacenters is too old to be trusted, their names fail.
+        let unknown = "web.service.dc9.consul A";
+        eventually(async || client.ask(unknown).await.code() == ResponseCode::ServFail).await;
+        assert!(is_nxdomain(&client.ask("web.consul A").await));
+        client.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn the_label_dc_may_follow_the_datacenter() {
+    let agent = TestAgent::settled().await;
+    register_web(&agent).await;
+    for (question, records) in [
+        ("web.service.dc1.dc.consul A", 3),
+        ("v1.web.service.DC1.DC.consul SRV", 3),
+        ("_web._tcp.dc1.dc.consul SRV", 3),
+        ("n1.node.dc1.dc.consul A", 1),
+        ("service.dc1.dc.consul A", 0),
+        ("dc1.dc.consul A", 0),
+        ("dc.consul A", 0),
+    ] {
+        let answer = agent.ask(question).await;
+        let found = (answer.code(), answer.data().len());
+        assert_eq!(found, (ResponseCode::NoError, records), "{answer}");
+    }
+    assert!(is_nxdomain(&agent.ask("web.service.dc9.dc.consul A").await));
+    agent.stop().await;
 }
 
 #[tokio::test]

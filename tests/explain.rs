@@ -391,6 +391,8 @@ zz.node.consul A | node | NXDOMAIN | no node is named "zz"
 0a000001.addr.consul A | addr | NOERROR | 10.0.0.1
 xyz.addr.consul A | no form | NXDOMAIN | hexadecimal digits
 q.query.consul A | prepared query | NXDOMAIN | no prepared query or template
+web.consul A | no form | NXDOMAIN | none of the labels
+web.service.dc1.dc.consul A | service | NOERROR | instances of service "web"
 web.connect.consul A | no form | NXDOMAIN | connect
 web.service.consul.consul A | no form | NXDOMAIN | twice
 consul SOA | apex | NOERROR | the zone itself

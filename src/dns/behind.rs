@@ -135,6 +135,8 @@ pub struct UpstreamFacts {
     pub(super) query: Option<QueryInstances>,
     /// Whether the servers have just listed the datacenters.
     pub(super) has_datacenters: bool,
+    /// Whether they were asked for that list, and did not answer.
+    pub(super) listing_failed: bool,
     /// The replies of other datacenters.
     foreign: Vec<(Datacenter, Self)>,
     /// Whether this datacenter has failed to answer.
@@ -236,7 +238,10 @@ impl Upstream {
                 Err(LookupMiss::Datacenters) if datacenters.refresh(LIST_TIME, limit).await => {
                     known.has_datacenters = true;
                 }
-                Err(LookupMiss::Datacenters) => return Err(Code::NotReady),
+                Err(LookupMiss::Datacenters) => {
+                    known.listing_failed = true;
+                    return attempt(&known).ok().flatten().ok_or(Code::NotReady);
+                }
                 Err(LookupMiss::Foreign(name)) => known.ask(datacenters, name, far).await,
                 // Half of the time is kept for a stale result, if that is allowed. Otherwise all of it
                 // is needed: a failover spends a second on a silent datacenter.

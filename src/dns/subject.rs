@@ -5,6 +5,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use super::name::Name;
 use super::settings::Settings;
 
+/// The label that may follow a datacenter's name, as in Consul since 1.11.
+const DATACENTER: &[u8] = b"dc";
+
 /// The thing that a name denotes. Numbers of labels count from the start of the name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Subject {
@@ -56,7 +59,7 @@ pub(super) enum Place {
     /// None: it is this one, and the name of a service may fail over.
     Unnamed,
     Here,
-    /// Another one, which may not exist. Its label stands before the zone.
+    /// Another one, which may not exist. [`datacenter_label`] finds its label.
     Elsewhere,
 }
 
@@ -65,8 +68,8 @@ impl Subject {
     /// datacenter in which to look.
     pub(super) fn of(name: &Name, zone_label: usize, settings: &Settings) -> (Self, Place) {
         let (first, subject) = match last_keyword(name, zone_label) {
-            None => return (without_keyword(name, zone_label, settings), Place::Unnamed),
-            Some((label, Keyword::Address)) => {
+            None => return without_keyword(name, zone_label, settings),
+            Some((label @ 1.., Keyword::Address)) => {
                 return (address(name, label, zone_label, settings), Place::Unnamed);
             }
             Some((_, Keyword::Unbuilt)) => return (Self::Missing, Place::Unnamed),
@@ -88,13 +91,28 @@ impl Subject {
                 },
             ),
         };
+        subject.placed(name, first, zone_label, settings)
+    }
+
+    /// Reads the labels from `first` to the zone: none, `<datacenter>` or `<datacenter>.dc`.
+    #[inline]
+    fn placed(
+        self,
+        name: &Name,
+        first: usize,
+        zone_label: usize,
+        settings: &Settings,
+    ) -> (Self, Place) {
         match zone_label - first {
-            0 => (subject, Place::Unnamed),
-            1 if name.label(first) == settings.datacenter.as_str().as_bytes() => {
-                (subject, Place::Here)
-            }
-            1 => (subject, Place::Elsewhere),
-            _ => (Self::Missing, Place::Unnamed),
+            0 => return (self, Place::Unnamed),
+            1 => {}
+            2 if name.label(first + 1) == DATACENTER => {}
+            _ => return (Self::Missing, Place::Unnamed),
+        }
+        if name.label(first) == settings.datacenter.as_str().as_bytes() {
+            (self, Place::Here)
+        } else {
+            (self, Place::Elsewhere)
         }
     }
 
@@ -121,23 +139,39 @@ pub(super) enum Flaw {
     Address,
     /// The zone stands in the name twice.
     Doubled,
+    /// No label says what kind of name it is.
+    NoKeyword,
 }
 
 impl Flaw {
     /// Why `name` is [`Subject::Missing`], or is of an unknown datacenter.
     pub(super) fn of(name: &Name, zone_label: usize, settings: &Settings) -> Self {
         let Some((label, keyword)) = last_keyword(name, zone_label) else {
-            return Self::Doubled;
+            return if settings.is_doubled(name, zone_label) {
+                Self::Doubled
+            } else {
+                Self::NoKeyword
+            };
         };
         let first = label + 1;
         if first < zone_label && settings.is_doubled(name, zone_label) {
             return Self::Doubled;
         }
         match keyword {
-            Keyword::Address => Self::Address,
+            Keyword::Address if label > 0 => Self::Address,
             Keyword::Unbuilt => Self::Unbuilt,
             _ => Self::Datacenter,
         }
+    }
+}
+
+/// Returns the label that names the datacenter, for a name that is [`Place::Elsewhere`].
+pub(super) fn datacenter_label(name: &Name, zone_label: usize) -> &[u8] {
+    let last = name.label(zone_label.saturating_sub(1));
+    match zone_label.checked_sub(2).map(|label| name.label(label)) {
+        // Directly behind a keyword, `dc` is a datacenter of that name.
+        Some(before) if last == DATACENTER && keyword(before).is_none() => before,
+        _ => last,
     }
 }
 
@@ -159,15 +193,18 @@ fn keyword(label: &[u8]) -> Option<Keyword> {
     }
 }
 
-/// Any label could stand above `<hex>.addr.<label>`, so all of these names exist, but a zone within
-/// a zone (`consul.consul`) does not: resolvers with a search list ask for those.
-fn without_keyword(name: &Name, zone_label: usize, settings: &Settings) -> Subject {
-    match zone_label {
+/// Only the parents of other names exist. The rest must be NXDOMAIN: resolvers with a search list
+/// ask for `web.consul`, and musl ends its search at an empty NOERROR.
+fn without_keyword(name: &Name, zone_label: usize, settings: &Settings) -> (Subject, Place) {
+    let subject = match zone_label {
         0 => Subject::Apex,
         1 if name.label(0) == b"ns" => Subject::NameServer,
+        1 if name.label(0) == DATACENTER => Subject::Empty,
+        _ if settings.is_above_zone(name) => Subject::Empty,
         _ if settings.is_doubled(name, zone_label) => Subject::Missing,
-        _ => Subject::Empty,
-    }
+        _ => return Subject::Empty.placed(name, 0, zone_label, settings),
+    };
+    (subject, Place::Unnamed)
 }
 
 /// `<hex>.addr.<anything>`: what follows `addr` is ignored.
@@ -176,7 +213,6 @@ fn address(name: &Name, labels: usize, zone_label: usize, settings: &Settings) -
         return Subject::Missing;
     }
     match labels {
-        0 => Subject::Empty,
         1 => hexadecimal(name.label(0)).map_or(Subject::Missing, Subject::Address),
         _ => Subject::Missing,
     }
@@ -275,6 +311,24 @@ mod tests {
     }
 
     #[test]
+    fn the_label_dc_may_follow_the_datacenter() {
+        for (text, expected) in [
+            ("web.service.dc2.consul", "dc2"),
+            ("web.service.dc2.dc.consul", "dc2"),
+            ("web.service.dc.consul", "dc"),
+            ("web.service.dc.dc.consul", "dc"),
+            ("_web._tcp.dc.consul", "dc"),
+            ("dc2.dc.consul", "dc2"),
+        ] {
+            let mut name = Name::default();
+            name.read(&wire_from_text(text, 255).unwrap()).unwrap();
+            assert_eq!(placed(text).1, Place::Elsewhere, "{text}");
+            let label = datacenter_label(&name, name.labels() - 1);
+            assert_eq!(label, expected.as_bytes(), "{text}");
+        }
+    }
+
+    #[test]
     fn names_above_answers_are_empty() {
         for text in [
             "service.consul",
@@ -283,8 +337,10 @@ mod tests {
             "addr.consul",
             "dc1.consul",
             "service.dc1.consul",
-            "addr.any.suffix.consul",
-            "suffix.consul",
+            "addr.dc1.consul",
+            "dc.consul",
+            "dc1.dc.consul",
+            "service.dc1.dc.consul",
         ] {
             assert_eq!(subject(text), Subject::Empty, "{text}");
         }
@@ -321,6 +377,8 @@ mod tests {
             ("web.connect.consul", Flaw::Unbuilt),
             ("q.query.dc9.consul", Flaw::Datacenter),
             ("xyz.addr.consul", Flaw::Address),
+            ("addr.dc9.consul", Flaw::Datacenter),
+            ("web.consul", Flaw::NoKeyword),
             ("consul.consul", Flaw::Doubled),
             ("web.service.consul.consul", Flaw::Doubled),
         ] {

@@ -205,7 +205,14 @@ pub(super) fn answer_address(
 ) -> Verdict {
     let ttl = context.settings.node_ttl;
     if !fits_type(context.qtype, ip) {
-        let owner = NameParts::end_of_question(name, 1);
+        // Any labels may follow `addr`, but the owner of an SOA record must exist.
+        let zone = message.zone;
+        let is_known = [&*zone.wire, &*zone.names_end].contains(&name.suffix(2));
+        let owner = if is_known || name.label(1) != b"addr" {
+            NameParts::end_of_question(name, 1)
+        } else {
+            NameParts::Apex
+        };
         return deny(message, Rcode::NoError, owner);
     }
     let written = message.address(Section::Answer, NameParts::Question, ttl, ip);

@@ -56,6 +56,13 @@ async fn names(agent: &Server) {
         ("db.service.dc2.consul A", "NXDOMAIN"),
         ("web.service.dc9.consul A", "NXDOMAIN"),
         ("service.dc9.consul A", "NXDOMAIN"),
+        ("dc2.consul A", "NOERROR"),
+        ("addr.dc2.consul A", "NOERROR"),
+        ("dc9.consul A", "NXDOMAIN"),
+        ("dc2.dc.consul A", "NOERROR"),
+        ("web.service.dc2.dc.consul A", "NOERROR 10.2.0.1"),
+        ("q.query.dc2.dc.consul A", "NOERROR 10.2.0.1"),
+        ("web.service.dc9.dc.consul A", "NXDOMAIN"),
     ] {
         assert_eq!(
             told(agent, question).await,

@@ -10,7 +10,7 @@ use crate::dns::edns::Code;
 use crate::dns::foreign::{Lookup, Site, Sites};
 use crate::dns::handler::Reply;
 use crate::dns::settings::Zone;
-use crate::dns::subject::Subject;
+use crate::dns::subject::{Subject, datacenter_label};
 use crate::dns::tools::{Tools, Verdict, WhenEmpty};
 use crate::types::Datacenter;
 
@@ -35,11 +35,18 @@ impl Exchange<'_> {
         subject: Subject,
     ) -> Reply {
         let zone_label = self.name.labels() - zone.labels;
-        let label = self.name.label(zone_label - 1);
+        let label = datacenter_label(self.name, zone_label);
         let needs_views = matches!(subject, Subject::Node { .. } | Subject::Service { .. });
         let site = match sites.find(label, self.settings, needs_views && self.known.is_some()) {
             Lookup::Site(site) => Some(site),
             Lookup::Unfollowed => None,
+            // `web.consul` is most likely a step of a search list. SERVFAIL would end the search, so
+            // the last known list decides while no server answers.
+            Lookup::Unknown
+                if subject == Subject::Empty && self.known.is_some_and(|it| it.listing_failed) =>
+            {
+                return self.answer_here(tools, buffer, zone, Subject::Missing);
+            }
             Lookup::Unknown | Lookup::Unlisted => return self.answer_unknown(tools, buffer, zone),
         };
         match (subject, site) {

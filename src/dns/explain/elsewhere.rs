@@ -10,10 +10,10 @@ use crate::dns::encode::Rcode;
 use crate::dns::lookup;
 use crate::dns::name::Name;
 use crate::dns::settings::Home;
-use crate::dns::subject::{Place, Subject};
+use crate::dns::subject::{Place, Subject, datacenter_label};
 use crate::types::{Datacenter, Failover};
 
-/// Reads a name of the catalog, and gives the label before its zone.
+/// Reads a name of the catalog, and gives the label that may name a datacenter.
 fn read<'n>(sources: &Sources, name: &'n Name) -> Option<(Subject, Place, &'n [u8])> {
     let settings = sources.settings.load();
     let Home::Catalog(zone) = settings.home(name) else {
@@ -21,7 +21,7 @@ fn read<'n>(sources: &Sources, name: &'n Name) -> Option<(Subject, Place, &'n [u
     };
     let zone_label = name.labels() - zone.labels;
     let (subject, place) = Subject::of(name, zone_label, &settings);
-    Some((subject, place, name.label(zone_label.checked_sub(1)?)))
+    Some((subject, place, datacenter_label(name, zone_label)))
 }
 
 /// Gives the sources of the other datacenter that the `replies` came from, if they did.

@@ -14,7 +14,7 @@ use super::super::name::{DottedName, Name};
 use super::super::prepared;
 use super::super::reverse::{self, Reverse};
 use super::super::settings::{Home, Settings, Zone};
-use super::super::subject::{Flaw, Place, Subject};
+use super::super::subject::{Flaw, Place, Subject, datacenter_label};
 use super::super::tools::{Context, Tools};
 use super::answers::{ASK, ASKER};
 use super::{Ttl, cut};
@@ -109,7 +109,7 @@ fn below_zone(
     let settings = context.settings;
     let zone_label = name.labels() - zone.labels;
     let subject = match Subject::of(name, zone_label, settings) {
-        (_, Place::Elsewhere) if !tools.datacenters.knows(name.label(zone_label - 1)) => {
+        (_, Place::Elsewhere) if !tools.datacenters.knows(datacenter_label(name, zone_label)) => {
             Subject::Missing
         }
         (
@@ -204,6 +204,10 @@ fn complaint(flaw: Flaw, settings: &Settings) -> String {
     match flaw {
         Flaw::Datacenter => {
             format!("what stands before the zone is no known datacenter; this one is {here}")
+        }
+        Flaw::NoKeyword => {
+            "the name has none of the labels service, node, query and addr, and is no datacenter"
+                .to_owned()
         }
         Flaw::Unbuilt => "names with connect, ingress or virtual do not exist here".to_owned(),
         Flaw::Address => {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::store::zone;
 use crate::types::{Datacenter, Network};
 
-use super::name::{NAME_OCTETS_MAX, Name, count_labels, wire_from_text};
+use super::name::{NAME_OCTETS_MAX, Name, count_labels, labels, wire_from_text};
 use super::options::{Options, RecursorOptions, SettingsError, TransferOptions};
 use super::ttls::ServiceTtls;
 
@@ -90,6 +90,8 @@ pub struct Settings {
     reverse_zones: Vec<Zone>,
     slow_zones: HashSet<Box<[u8]>>,
     slow_labels_max: Option<usize>,
+    /// All names above a catalog zone or a static zone, in wire format.
+    zone_parents: HashSet<Box<[u8]>>,
     pub(super) datacenter: Datacenter,
     /// Whether that is another datacenter than this agent's.
     pub(super) is_foreign: bool,
@@ -151,7 +153,10 @@ impl Settings {
             UDP_OCTETS_MIN.into(),
             u16::MAX.into(),
         )?;
+        let apexes = catalog_zones.iter().map(|zone| &zone.wire);
+        let apexes = apexes.chain(&slow_zones);
         Ok(Self {
+            zone_parents: apexes.flat_map(|apex| parents(apex)).collect(),
             catalog_zones,
             reverse_zones: reverse_zones(&options.reverse_zones)?,
             slow_labels_max: slow_zones.iter().map(|wire| count_labels(wire)).max(),
@@ -295,6 +300,11 @@ impl Settings {
         })
     }
 
+    /// Whether one of the agent's zones lies below `name`, which therefore exists (RFC 8020).
+    pub(super) fn is_above_zone(&self, name: &Name) -> bool {
+        self.zone_parents.contains(name.suffix(0))
+    }
+
     /// Gives the choices that shape a transferred zone; `None` while transfer is off.
     pub fn transferred(&self) -> Option<&Arc<zone::Settings>> {
         self.transferred.as_ref()
@@ -305,6 +315,14 @@ impl Settings {
         let mut labels = 0..=name.labels();
         labels.find(|label| self.slow_zones.contains(name.suffix(*label)))
     }
+}
+
+/// Lists the names above `wire`, up to the root.
+fn parents(wire: &[u8]) -> impl Iterator<Item = Box<[u8]>> {
+    labels(wire).scan(wire, |rest, label| {
+        *rest = rest.get(1 + label.len()..)?;
+        Some(Box::from(*rest))
+    })
 }
 
 /// A datacenter's label with its length octet.

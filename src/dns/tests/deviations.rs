@@ -91,8 +91,9 @@ mod rfc8020 {
             "node.dc1.consul",
             "query.dc1.consul",
             "addr.dc1.consul",
-            "addr.any.suffix.consul",
-            "any.suffix.consul",
+            "dc.consul",
+            "dc1.dc.consul",
+            "service.dc1.dc.consul",
             "0.web.service.consul",
             "y.web.service.dc1.consul",
             "c.node.consul",
@@ -115,6 +116,8 @@ mod rfc8020 {
             "_nosuch.service.consul",
             "1.web.service.consul",
             "d.node.consul",
+            "addr.any.suffix.consul",
+            "any.suffix.consul",
         ] {
             assert!(world.ask(&ask(name, "A")).is_nxdomain(), "{name}");
         }

@@ -250,7 +250,7 @@ fn catalog() -> impl Strategy<Value = Catalog> {
 fn build((services, nodes): &Catalog) -> (World, Vec<String>) {
     let mut world = World::new();
     let mut names = vec![
-        "0a000001.addr.what.ever.consul".to_owned(),
+        "0a000001.addr.dc1.consul".to_owned(),
         "ns.consul".to_owned(),
     ];
     for node in nodes {
@@ -278,6 +278,7 @@ fn build((services, nodes): &Catalog) -> (World, Vec<String>) {
         for prefix in prefixes.iter().cloned().chain(rfc2782).chain(simple) {
             names.push(format!("{prefix}.service.consul"));
             names.push(format!("{prefix}.service.dc1.consul"));
+            names.push(format!("{prefix}.service.dc1.dc.consul"));
             names.push(format!("{prefix}.consul"));
             names.push(format!("_any._tcp.{prefix}.service.consul"));
             names.push(format!("0a000001.{prefix}.service.consul"));
