@@ -364,3 +364,28 @@ async fn a_reload_adds_changes_and_removes_recursors() {
         agent.stop().await;
     }
 }
+
+#[tokio::test]
+async fn reverse_names_above_an_address_go_to_the_recursors() {
+    let upstream = recursor("192.0.2.7").await;
+    let config = json!({"reverse_zones": ["10.in-addr.arpa"]});
+    let agent = using(&[upstream.dns()], config).await;
+    let answer = agent.ask("2.0.192.in-addr.arpa NS").await;
+    assert_eq!(answer.data(), ["ns.example."]);
+    for (question, is_own) in [
+        ("2.0.192.in-addr.arpa SOA", false),
+        ("2.0.192.in-addr.arpa DS", false),
+        ("in-addr.arpa SOA", false),
+        ("arpa DNSKEY", false),
+        ("1.0.0.2.ip6.arpa NS", false),
+        ("10.in-addr.arpa DS", false),
+        ("10.in-addr.arpa SOA", true),
+        ("0.10.in-addr.arpa NS", true),
+    ] {
+        let answer = agent.ask(question).await;
+        assert_eq!(answer.code(), ResponseCode::NoError, "{answer}");
+        assert_eq!(answer.message.authoritative, is_own, "{answer}");
+    }
+    agent.stop().await;
+    upstream.stop().await;
+}

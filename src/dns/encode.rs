@@ -35,6 +35,10 @@ pub(super) mod rtype {
     pub(in crate::dns) const AAAA: u16 = 28;
     /// Service location (RFC 2782).
     pub(in crate::dns) const SRV: u16 = 33;
+    /// Delegation signer (RFC 4034 §5).
+    pub(in crate::dns) const DS: u16 = 43;
+    /// Public key of a zone (RFC 4034 §2).
+    pub(in crate::dns) const DNSKEY: u16 = 48;
     /// Incremental zone transfer (RFC 1995).
     pub(in crate::dns) const IXFR: u16 = 251;
     /// Zone transfer (RFC 5936).

@@ -13,6 +13,8 @@ use super::settings::Zone;
 use super::tools::{Context, Tools, Verdict};
 use super::zone;
 
+/// Labels of `in-addr.arpa` and `ip6.arpa`.
+const APEX_LABELS: usize = 2;
 /// Labels of a whole IPv4 name: four numbers and the apex's two.
 const V4_LABELS: usize = 6;
 /// Labels of a whole IPv6 name: 32 digits and the apex's two.
@@ -27,6 +29,22 @@ pub(super) enum Reverse {
     Part,
     /// Neither.
     Other,
+}
+
+/// Whether the recursors, if there are any, answer `name` whatever the catalog holds.
+///
+/// The catalog has only whole addresses. A validating resolver needs the SOA, NS, DS and DNSKEY
+/// records above them, or it rejects every signed PTR record.
+pub(super) fn is_for_recursors(name: &Name, zone: &Zone, qtype: u16) -> bool {
+    // The length is enough here: `answer` reads the address, and passes on what it does not find.
+    let is_v4 = || zone.wire.ends_with(b"\x07in-addr\x04arpa\0");
+    if name.labels() == V6_LABELS || (name.labels() == V4_LABELS && is_v4()) {
+        return false;
+    }
+    // In a zone of `reverse_zones` the parents of the catalog's addresses must go on existing. A
+    // recursor would deny those of private ranges (RFC 6303).
+    let is_own_parent = zone.labels > APEX_LABELS && read(name) == Reverse::Part;
+    !is_own_parent || matches!(qtype, rtype::DS | rtype::DNSKEY)
 }
 
 /// Answers a reverse name; `zone` owns the SOA. `None` if recursors are to be asked.

@@ -349,6 +349,11 @@ impl Exchange<'_> {
     }
 
     fn answer_reverse(&self, tools: &mut Tools, buffer: &mut [u8], zone: &Zone) -> Reply {
+        if self.settings.has_recursors()
+            && reverse::is_for_recursors(self.name, zone, self.query.qtype)
+        {
+            return Reply::Forward;
+        }
         let (verdict, age) = match self.staleness(tools, false) {
             Staleness::NotReady if self.known.is_none() => return Reply::Slow,
             Staleness::NotReady => (Some(Verdict::failed(Code::NotReady)), Duration::ZERO),

@@ -94,6 +94,11 @@ pub(super) fn find(
             let meaning = format!("answered from the zone {zone} that was loaded from a file");
             Rule::new("static zone", meaning)
         }
+        Home::Reverse(zone)
+            if settings.has_recursors() && reverse::is_for_recursors(name, zone, context.qtype) =>
+        {
+            Rule::new("reverse", "no whole address: the recursors answer it")
+        }
         Home::Reverse(zone) => reverse_name(settings, tools, state.is_some(), name, zone),
         Home::Catalog(zone) => below_zone(context, tools, state, name, zone),
     }
