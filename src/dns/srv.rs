@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use crate::store::catalog::index::{InstanceView, NodeView, Target};
 
-use super::addresses::{Spot, Step, put_node};
+use super::addresses::Spot;
 use super::chain;
 use super::compress::{NameParts, Place, WholeName};
 use super::encode::rtype;
@@ -36,7 +36,7 @@ pub(super) fn put(
     let limit = put_records(context, tools, message, found, &mut glue);
     if limit != Some(Limit::Octets) {
         let complete = put_addresses(message, &glue, ttl)
-            .and_then(|()| put_chains(context, tools, message, pool, ttl, &glue));
+            .and_then(|()| put_chains(context, tools, message, ttl, &glue));
         if complete.is_ok() && limit.is_none() && glue.iter().any(|glue| glue.has_txt) {
             let mark = message.mark();
             if put_metadata(message, pool, ttl, &mut glue).is_err() {
@@ -150,7 +150,10 @@ fn target<'v>(
         Target::V6(ip) => own((*ip).into()),
         Target::Node => node(&instance.node),
         // A service that is said to be where it is asked is where its node is.
-        Target::Host(host) if message.is_question(host) => node(&instance.node),
+        Target::Host(host) if message.is_question(host) => match instance.node.alias() {
+            Some(host) => (Some(WholeName::Host(host)), [None, None]),
+            None => node(&instance.node),
+        },
         Target::Host(host) => (Some(WholeName::Host(host)), [None, None]),
     }
 }
@@ -196,14 +199,10 @@ fn put_chains(
     context: &Context<'_>,
     tools: &mut Tools,
     message: &mut Message<'_>,
-    pool: Pool<'_>,
     ttl: u32,
     glue: &[Glue],
 ) -> Result<(), Unwritten> {
     for glue in glue.iter().filter(|glue| glue.addresses == [None, None]) {
-        let Some(instance) = pool.instance(glue.position) else {
-            continue;
-        };
         let spot = Spot {
             section: Section::Additional,
             owner: NameParts::Again(glue.target),
@@ -214,33 +213,12 @@ fn put_chains(
             ..*context
         };
         let mark = message.mark();
-        if put_chain(&context, tools, message, spot, glue.target, instance) {
+        if chain::follow(&context, tools, message, spot, glue.target) {
             message.rewind(mark); // An alias without its address is useless.
             return Err(Unwritten::Full);
         }
     }
     Ok(())
-}
-
-/// Writes what a target without an address of its own leads to: another name, or the node, which
-/// has a host name for its address. Whether any of it did not fit.
-fn put_chain(
-    context: &Context<'_>,
-    tools: &mut Tools,
-    message: &mut Message<'_>,
-    spot: Spot<'_>,
-    target: Place,
-    instance: &InstanceView,
-) -> bool {
-    match &instance.target {
-        Target::Host(host) if !message.is_question(host) => {
-            chain::follow(context, tools, message, spot, target)
-        }
-        _ => match put_node(context, tools, message, spot, &instance.node) {
-            Step::Done { truncated } => truncated,
-            Step::Alias(place) => chain::follow(context, tools, message, spot, place),
-        },
-    }
 }
 
 /// Writes the metadata of all nodes, each once.

@@ -191,7 +191,9 @@ impl Origin {
             Target::Host(host) if is_own(host) => {
                 endpoint.ips = [node.v4.map(IpAddr::V4), node.v6.map(IpAddr::V6)];
                 endpoint.host = node.host.as_deref();
-                node_name()
+                node.alias()
+                    .map(<[u8]>::to_ascii_lowercase)
+                    .or_else(node_name)
             }
             Target::Host(host) => Some(host.to_ascii_lowercase()),
             Target::Node => node_name(),

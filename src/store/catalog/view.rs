@@ -40,7 +40,7 @@ pub enum Target {
     V6(Ipv6Addr),
     /// No own address: `<node>.node.<dc>.<domain>`.
     Node,
-    /// Own address is a host name: labels in wire format with the root.
+    /// Its address, or that of its node, is a host name: labels in wire format with the root.
     Host(Box<[u8]>),
 }
 
@@ -113,6 +113,13 @@ impl NodeView {
                 .filter_map(|(key, value)| rdata::txt(key, value))
                 .collect(),
         }
+    }
+
+    /// Returns the host name that the node's name is an alias of, if it has no IP address.
+    ///
+    /// SRV records point there, since their target must not be an alias (RFC 2782).
+    pub fn alias(&self) -> Option<&[u8]> {
+        self.host.as_deref().filter(|_| self.any.is_none())
     }
 }
 
@@ -253,7 +260,9 @@ pub(super) fn instance_view(
         (Some(IpAddr::V4(ip)), _) => Target::V4(ip),
         (Some(IpAddr::V6(ip)), _) => Target::V6(ip),
         (None, Some(host)) => Target::Host(rdata::host(host).ok_or(Exclusion::Unencodable)?),
-        (None, None) => Target::Node,
+        (None, None) => node
+            .alias()
+            .map_or(Target::Node, |host| Target::Host(host.into())),
     };
     // What the service leaves open is its node's; a host name leaves nothing open.
     let from_node = service.address.is_none();

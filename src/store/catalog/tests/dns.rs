@@ -161,7 +161,8 @@ fn an_instance_without_an_address_has_its_nodes() {
     assert_eq!(instance.any(), Some([10, 0, 0, 1].into()));
     let web = view(&one("", &[], "host.example"), "web");
     let instance = &web.all.eligible(false).instances()[0];
-    assert_eq!(instance.target, Target::Node);
+    let host = b"\x04host\x07example\0";
+    assert_eq!(instance.target, Target::Host(host[..].into()));
     assert_eq!(instance.host(), Some(&b"\x04host\x07example\0"[..]));
     let web = view(&one("", &[], ""), "web");
     assert_eq!(web.all.unencodable, 1);
