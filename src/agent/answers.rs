@@ -22,6 +22,7 @@ pub(super) struct Answers {
     pub(super) zone: watch::Sender<Option<leader::ZoneConfig>>,
     /// Origins of the static zones, which are loaded once.
     slow_zones: Vec<String>,
+    recursors: dns::Recursors,
 }
 
 /// Validated settings that are not in force yet.
@@ -41,13 +42,14 @@ impl NextAnswers {
 }
 
 impl Answers {
-    fn new(options: dns::Options) -> Result<Self, dns::SettingsError> {
+    fn new(options: dns::Options, recursors: dns::Recursors) -> Result<Self, dns::SettingsError> {
         let slow_zones = options.slow_zones.clone();
         let NextAnswers(settings, zone) = NextAnswers::new(options)?;
         Ok(Self {
             settings: Arc::new(ArcSwap::from_pointee(settings)),
             zone: watch::Sender::new(zone),
             slow_zones,
+            recursors,
         })
     }
 
@@ -61,9 +63,10 @@ impl Answers {
         NextAnswers::new(options)
     }
 
-    /// Puts settings in force.
+    /// Puts settings in force, and empties the cache of the recursors.
     pub(super) fn store(&self, NextAnswers(settings, zone): NextAnswers) {
         self.settings.store(Arc::new(settings));
+        self.recursors.flush();
         self.zone.send_replace(zone);
     }
 }
@@ -95,7 +98,8 @@ pub(super) async fn start(
     };
     let mut options = config.answers.clone();
     options.slow_zones = zones.origins().to_vec();
-    let answers = Answers::new(options)?;
+    let recursors = dns::Recursors::new(listen.slow.forwarded_max, metrics, tasks);
+    let answers = Answers::new(options, recursors.clone())?;
     let settings = Arc::clone(&answers.settings);
     let primary = dns::Primary::new(catalog.clone(), metrics);
     if config.identity.server {
@@ -104,7 +108,7 @@ pub(super) async fn start(
     }
     let help = dns::Help {
         zones,
-        recursors: dns::Recursors::new(listen.slow.forwarded_max, metrics),
+        recursors,
         primary,
         behind,
         datacenters: datacenters.clone(),

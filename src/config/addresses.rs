@@ -67,7 +67,7 @@ const NO_ADDRESS: &str = "no address of this machine fits";
 
 /// `text` with the addresses that its templates choose on this machine. A template may choose none,
 /// as long as some address remains.
-fn expand(text: &str) -> Result<Cow<'_, str>, String> {
+pub(super) fn expand(text: &str) -> Result<Cow<'_, str>, String> {
     match expand_or_empty(text)? {
         Cow::Owned(chosen) if chosen.is_empty() => {
             Err(format!("address template {text:?}: {NO_ADDRESS}"))

@@ -6,7 +6,7 @@ use super::error::ConfigError;
 use super::identity::{Host, Identity};
 use super::warnings::warnings;
 use super::written::KeyValues;
-use super::{Config, Flags, later};
+use super::{Config, Flags, later, recursors};
 use crate::dns;
 use crate::document::keys::{Keys as _, Setter, Source};
 use crate::document::{self, Dialect, Node, Problem};
@@ -59,6 +59,8 @@ pub(super) fn assemble(
 
     config.answers.own_networks = Config::own_networks();
     validate_domains(&config.answers)?;
+    config.answers.recursors.addresses = recursors::resolve(&config.answers.recursors.entries)
+        .map_err(|reason| tree.problem("recursors", &reason))?;
     validate_recursors(&config, tree)?;
     dns::Settings::new(config.answers.clone())?;
 

@@ -20,6 +20,7 @@ mod load;
 mod membership;
 mod memory;
 mod node_id;
+mod recursors;
 mod template;
 mod tree;
 mod warnings;

@@ -22,6 +22,16 @@ pub(super) struct Place {
     pub(super) octets: usize,
 }
 
+impl Place {
+    /// Returns the end of a name that was written in full, without its first `bytes`.
+    pub(super) fn without_first(self, bytes: usize) -> Self {
+        Self {
+            at: self.at + bytes,
+            octets: self.octets.saturating_sub(bytes),
+        }
+    }
+}
+
 /// A name to write.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum NameParts<'a> {

@@ -55,13 +55,14 @@ pub enum Reply {
     Forward,
     /// A secondary may be asking for the zone or its serial: hand the query to the zone's primary.
     Transfer,
-    /// The buffer holds an answer with an alias, whose target the recursors may know: hand it to the
-    /// slow path, or send it as it is.
+    /// The buffer holds an answer that ends in an alias: hand it to the slow path, which follows that.
     Alias {
         /// Octets of the answer.
         octets: u16,
         /// Most octets that it may grow to.
         octets_max: u16,
+        /// Whether the query had an OPT record.
+        has_edns: bool,
     },
 }
 

@@ -16,6 +16,7 @@ pub mod settings;
 pub mod static_zones;
 
 mod addresses;
+mod aliases;
 mod batch;
 #[cfg(target_os = "linux")]
 mod batched;
@@ -41,6 +42,7 @@ mod queue;
 mod random;
 mod recursors;
 mod reminders;
+mod response;
 mod reverse;
 mod select;
 mod server;

@@ -54,6 +54,7 @@ pub(super) fn answer(
     message: &mut Message<'_>,
     name: &Name,
     zone: &Zone,
+    may_recurse: bool,
 ) -> Option<Verdict> {
     let apex_label = name.labels().checked_sub(zone.labels)?;
     if apex_label == 0 && matches!(context.qtype, rtype::SOA | rtype::NS) {
@@ -66,8 +67,7 @@ pub(super) fn answer(
         Reverse::Other => None,
     };
     let Some(owner) = owner else {
-        let forwarded = context.settings.has_recursors();
-        return (!forwarded).then(|| zone::deny(message, Rcode::NxDomain, apex));
+        return (!may_recurse).then(|| zone::deny(message, Rcode::NxDomain, apex));
     };
     if !matches!(context.qtype, rtype::PTR | rtype::ANY) {
         return Some(zone::deny(message, Rcode::NoError, apex));

@@ -3,14 +3,14 @@
 //! A worker hands over the query's octets and where the answer goes; a bounded pool of tasks asks
 //! the static zones and, for what they do not cover, this agent's memory, once the upstream `behind`
 //! it has told what it lacks. Owns the bounds and the deadline; what a zone answers is
-//! `static_zones`. Queries for the `recursors` have room and a deadline of their own, so a dead recursor
-//! keeps no other name waiting.
+//! `static_zones`. Queries for the `recursors` and open `aliases` have room and deadlines of their own, so
+//! a dead recursor keeps no other name waiting.
 //!
 //! Before a first state is in memory, queries for names wait here for it. Resolvers keep a SERVFAIL
 //! for 5 to 60 s, and stub resolvers that get one may not ask their next server; a second of silence
 //! costs them nothing.
 //!
-//! **Invariant**: a query that is taken gets a reply within the deadline, if only SERVFAIL; one
+//! **Invariant**: a query that is taken gets a reply within its deadline, if only SERVFAIL; one
 //! that is not taken gets SERVFAIL at once, or nothing before there is a first state.
 
 use std::sync::Arc;
@@ -21,6 +21,7 @@ use futures_util::future::OptionFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
+use super::aliases::Follower;
 use super::behind::{Upstream, UpstreamFacts, WAN_TIME};
 use super::config::SlowLimits;
 use super::counters::{Count, Counters};
@@ -30,10 +31,10 @@ use super::foreign::Datacenters;
 use super::freshness::Freshness;
 use super::handler::{ReceivedQuery, Reply, Transport};
 use super::options::Options;
-use super::recursors::{Completion, Recursors};
+use super::recursors::Recursors;
 use super::settings::Settings;
 use super::socket::{Datagrams, Local};
-use super::static_zones::{Answer, StaticZones};
+use super::static_zones::StaticZones;
 use super::transfer::Primary;
 use crate::clock;
 use crate::metrics::Metrics;
@@ -107,6 +108,29 @@ pub struct Help {
 }
 
 impl Help {
+    /// Takes a step that is [`Reply::Forward`] or [`Reply::Alias`], and returns the whole answer.
+    pub(super) async fn complete(
+        &self,
+        memory: &dyn Memory,
+        step: Reply,
+        message: &[u8],
+        received: &ReceivedQuery,
+    ) -> Option<Vec<u8>> {
+        let settings = self.settings.load_full();
+        let follower = Follower {
+            memory,
+            freshness: &self.freshness,
+            behind: &self.behind,
+            datacenters: &self.datacenters,
+            zones: &self.zones,
+            recursors: &self.recursors,
+            settings: &settings,
+            received,
+        };
+        // Boxed, so that the tasks of other queries stay small.
+        Box::pin(follower.complete(step, message)).await
+    }
+
     /// Has the primary answer a secondary; gives the messages of the answer.
     pub(super) async fn transfer(
         &self,
@@ -123,11 +147,16 @@ impl From<StaticZones> for Help {
     /// The zones alone, with default settings, and nothing to wait for.
     fn from(zones: StaticZones) -> Self {
         let name = "a datacenter and a node may have this name";
-        let options = Options::new("dc1".parse().expect(name), "n1".parse().expect(name));
+        let mut options = Options::new("dc1".parse().expect(name), "n1".parse().expect(name));
+        options.slow_zones = zones.origins().to_vec();
         let settings = Settings::new(options).expect("the defaults are sound");
         Self {
             zones,
-            recursors: Recursors::new(SlowLimits::default().forwarded_max, &Metrics::new()),
+            recursors: Recursors::new(
+                SlowLimits::default().forwarded_max,
+                &Metrics::new(),
+                &Tasks::new(),
+            ),
             primary: Primary::new(store::open_server().1, &Metrics::new()),
             behind: Upstream::Nobody,
             datacenters: Datacenters::default(),
@@ -183,8 +212,8 @@ impl Slow {
     }
 
     /// Takes the message in `buffer` for its next `step`, and returns 0. If there is no room, it leaves
-    /// an answer there and returns its octets: the one so far, or SERVFAIL. Before a first state there
-    /// is none, since the client asks again after silence.
+    /// SERVFAIL there and returns its octets. Before a first state there is none, since the client asks
+    /// again after silence.
     pub(crate) fn hand_over(
         &self,
         step: Reply,
@@ -205,7 +234,6 @@ impl Slow {
         }
         self.counters.slow_full.inc();
         match step {
-            Reply::Alias { .. } => message.len(),
             Reply::Slow if !self.help.freshness.is_loaded() => 0,
             _ => fail(buffer, received.length, step, Code::NoReachableAuthority),
         }
@@ -235,7 +263,7 @@ impl Pool {
                 let answer = std::mem::take(&mut job.message);
                 return self.send(&job, answer, to);
             }
-            // Memory has left the rest to the recursors: the wait for them takes one of their places.
+            // The rest may have to wait for the recursors, and so takes one of their places.
             job.place = self.rooms.enter(job.step);
         }
         if job.step == Reply::Transfer {
@@ -248,22 +276,14 @@ impl Pool {
             let answer = answer.unwrap_or_else(|| failure(&job, Code::Other));
             return self.send(&job, answer, to);
         }
-        let settings = self.help.settings.load_full();
-        let completed =
-            self.help
-                .recursors
-                .complete(job.step, &job.message, &job.received, &settings);
+        let completed = self
+            .help
+            .complete(&*self.memory, job.step, &job.message, &job.received);
         let completed = OptionFuture::from(job.place.as_ref().map(|_| completed));
-        let completed = self.stopping.run_until_cancelled(completed).await;
-        let Completion { answer, unfinished } = completed.flatten().unwrap_or_default();
-        let answer = answer.unwrap_or_else(|| match job.step {
-            Reply::Alias { .. } => job.message.clone(),
-            _ => failure(&job, Code::NoReachableAuthority),
-        });
+        let answer = self.stopping.run_until_cancelled(completed).await;
+        let answer = answer.flatten().flatten();
+        let answer = answer.unwrap_or_else(|| failure(&job, Code::NoReachableAuthority));
         self.send(&job, answer, to);
-        self.stopping
-            .run_until_cancelled(OptionFuture::from(unfinished))
-            .await;
     }
 
     fn send(&self, job: &Job, answer: Vec<u8>, to: Return) {
@@ -287,14 +307,11 @@ impl Pool {
             Ok(self
                 .help
                 .zones
-                .answer(&job.message, &job.received, &settings)
-                .await)
+                .answer(&job.message, &job.received, &settings))
         };
         let from_zones = tokio::time::timeout_at(job.since + self.deadline, from_zones).await;
-        match from_zones.map_err(|_| Code::NoReachableAuthority)?? {
-            Answer::Made(answer) => return Ok((Reply::Send(answer.len()), answer)),
-            Answer::Failed => return Err(Code::NoReachableAuthority),
-            Answer::NotCovered => {}
+        if let Some(next) = from_zones.map_err(|_| Code::NoReachableAuthority)?? {
+            return Ok(next);
         }
         // A tenth of the time is kept to answer from memory if the upstream is late.
         let limit = job.since + self.deadline * 9 / 10;
@@ -337,22 +354,27 @@ fn failure(job: &Job, code: Code) -> Vec<u8> {
     answer
 }
 
-/// Overwrites the query in `buffer[..length]` with SERVFAIL and an extended error; the octets of the
-/// answer.
+/// Overwrites the query or unfinished answer in `buffer[..length]` with SERVFAIL and an extended
+/// error; the octets of the answer.
 fn fail(buffer: &mut [u8], length: usize, step: Reply, code: Code) -> usize {
     let query = buffer.get(..length).unwrap_or_default();
     let question = question_end(query);
-    let edns = question.is_some_and(|end| has_opt(query, end));
+    let edns = match step {
+        Reply::Alias { has_edns, .. } => has_edns,
+        _ => question.is_some_and(|end| has_opt(query, end)),
+    };
     let end = question.unwrap_or(12);
     let [_, _, flags, rcode, counts @ ..] = buffer else {
         return 0;
     };
     // The opcode and RD are echoed; QR is set (RFC 1035 §4.1.1). CD is echoed, RCODE is 2.
     *flags = (*flags & 0x79) | 0x80;
-    *rcode = (*rcode & 0x10) | 2;
-    if step == Reply::Forward {
-        *rcode |= 0x80; // RA
-    }
+    let recursion_available = match step {
+        Reply::Forward => 0x80,
+        Reply::Alias { .. } => *rcode & 0x80,
+        _ => 0,
+    };
+    *rcode = recursion_available | (*rcode & 0x10) | 2;
     let opt: [u8; 17] = {
         let [high, low] = (code as u16).to_be_bytes();
         // Root, type 41, 1,232 octets, no flags, one option of two octets (RFC 6891 §6.1.2,

@@ -41,6 +41,8 @@ pub(super) struct Tools {
     pub(super) dotted: DottedName,
     /// The name being followed in a chain of aliases.
     pub(super) inner: Name,
+    /// The target that the answer ends in, if the chain is unfinished.
+    pub(super) open_alias: Option<OpenAlias>,
     /// Why no instance of the service asked is eligible.
     pub(super) reasons: Reasons,
     /// Whether the answer is marked as stale.
@@ -67,6 +69,15 @@ pub(super) struct Tools {
     pub(super) when_empty: WhenEmpty,
     /// The datacenter that has answered in place of this one.
     pub(super) failed_over: Option<Datacenter>,
+}
+
+/// The kind of name that a worker has not followed an alias to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum OpenAlias {
+    /// A name in one of herald's zones.
+    Own,
+    /// A name that only the recursors can resolve.
+    Outside,
 }
 
 /// What becomes of the name of a service without eligible instances.
@@ -202,6 +213,7 @@ impl Tools {
             glue: Vec::new(),
             dotted: DottedName::default(),
             inner: Name::default(),
+            open_alias: None,
             reasons: Reasons::default(),
             stale: false,
             is_partial: false,
@@ -339,6 +351,7 @@ impl Tools {
         self.stale = false;
         self.is_partial = false;
         self.portion = None;
+        self.open_alias = None;
         self.failed_over = None;
         if self.memory != Memory::Whole {
             self.memory = Memory::Partial;

@@ -187,3 +187,29 @@ async fn the_agent_that_is_asked_translates_address_and_port_of_one_tag() {
         .unwrap();
     assert!(own.text().contains(r#""ServiceAddress":"10.0.0.2""#));
 }
+
+#[tokio::test]
+async fn aliases_lead_into_another_datacenter_and_out_of_it() {
+    let (dc1, dc2) = tokio::join!(datacenter(1, 1, &[]), datacenter(2, 1, &[]));
+    join(&[&dc1, &dc2]).await;
+    let (client, here, there) = (client(&dc1, &[]).await, &dc1.servers[0], &dc2.servers[0]);
+    put_web(there, 2, "passing", Value::Null).await;
+    put_web(here, 1, "critical", json!({"dns-failover": "dc2"})).await;
+    for (server, name, host) in [
+        (here, "far", "web.service.dc2.consul"),
+        (here, "spare", "web.service.consul"),
+        (there, "back", "vm1.node.dc1.consul"),
+    ] {
+        let body = json!({"Node": name, "Address": host, "Service": {"Service": name}});
+        server.put("/v1/catalog/register", &body).await.unwrap();
+    }
+    for agent in [here, &client] {
+        for (question, expected) in [
+            ("far.service.consul A", "NOERROR 10.2.0.1"),
+            ("spare.service.consul A", "NOERROR 10.2.0.1"),
+            ("back.service.dc2.consul A", "NOERROR 10.1.0.1"),
+        ] {
+            within(async || told(agent, question).await == expected).await;
+        }
+    }
+}

@@ -11,6 +11,7 @@ pub(crate) mod network;
 pub(crate) mod node;
 pub(crate) mod parts;
 pub(crate) mod peers;
+pub(crate) mod recursor;
 pub(crate) mod script;
 
 use std::time::Duration;

@@ -884,7 +884,11 @@ fn recursors_are_addresses_of_other_machines() {
     let addresses = config.answers.recursors.addresses;
     assert_eq!(format!("{addresses:?}"), "[192.0.2.1:53, [fd00::1]:5353]");
     for (content, expected) in [
-        (r#"{"recursors": ["ns.example"]}"#, "needs an IP address"),
+        (r#"{"recursors": ["ns..example"]}"#, "not resolved"),
+        (
+            r#"{"recursors": ["localhost:8600"]}"#,
+            "is this agent itself",
+        ),
         (r#"{"recursors": ["0.0.0.0"]}"#, "wildcard address"),
         (
             r#"{"recursors": ["127.0.0.1:8600"]}"#,

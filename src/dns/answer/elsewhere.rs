@@ -203,6 +203,7 @@ impl Exchange<'_> {
         let reply = exchange.complete(there, buffer, reply);
         if reply != Reply::Slow {
             (tools.stale, tools.is_partial) = (there.stale, there.is_partial);
+            tools.open_alias = there.open_alias;
             return Attempt::Reply(reply);
         }
         let is_lost = known.is_some_and(UpstreamFacts::is_lost);

@@ -1,11 +1,25 @@
-//! Picks the queries that the recursors answer or complete, and those of secondary name servers.
+//! Picks the queries that the recursors answer or `aliases` completes, and those of secondary name servers.
 
 use super::Exchange;
 use crate::dns::encode::{Rcode, rtype};
 use crate::dns::handler::Reply;
-use crate::dns::question::{HEADER_OCTETS, QUESTION_TAIL_OCTETS};
 use crate::dns::settings::Home;
-use crate::dns::tools::Tools;
+use crate::dns::tools::{OpenAlias, Tools};
+
+/// RD, in the third byte of a message.
+const RECURSION_DESIRED: u8 = 0x01;
+/// RA, in the fourth byte.
+const RECURSION_AVAILABLE: u8 = 0x80;
+/// The RCODE, in the fourth byte.
+const RCODE: u8 = 0x0f;
+
+/// Clears RA in the answer to a client that may not use the recursors.
+#[cold]
+pub(super) fn deny_recursion(buffer: &mut [u8], reply: Reply) {
+    if let (Reply::Send(_), Some(flags)) = (reply, buffer.get_mut(3)) {
+        *flags &= !RECURSION_AVAILABLE;
+    }
+}
 
 impl Exchange<'_> {
     /// Whether this server transfers the zone that is asked for. It answers SOA as any agent does until a
@@ -21,29 +35,38 @@ impl Exchange<'_> {
             && (self.query.qtype != rtype::SOA || is_published())
     }
 
-    /// Leaves a name that herald does not have to the recursors, if there are any.
+    /// Whether there are recursors, and this client may use them.
+    #[inline]
+    pub(super) fn may_recurse(&self) -> bool {
+        self.settings.recurses_for(self.received.source.ip())
+    }
+
+    /// Leaves a name that herald does not have to the recursors, if the client may use any.
     pub(super) fn forward(&self, buffer: &mut [u8]) -> Reply {
-        if self.settings.has_recursors() {
+        if self.may_recurse() {
             return Reply::Forward;
         }
         self.refuse(buffer, Rcode::Refused)
     }
 
-    /// Offers an answer to the recursors if it gives a CNAME in place of an address.
-    pub(super) fn offer_alias(&self, buffer: &[u8], reply: Reply) -> Reply {
-        let (Reply::Send(octets), rtype::A | rtype::AAAA) = (reply, self.query.qtype) else {
+    /// Leaves an answer that ends in an alias to the slow path, if that can resolve the `target`.
+    #[cold]
+    pub(super) fn hand_over_alias(&self, buffer: &[u8], reply: Reply, target: OpenAlias) -> Reply {
+        let (Reply::Send(octets), [_, _, flags, code, ..]) = (reply, buffer) else {
             return reply;
         };
-        let records = buffer.get(self.query.end..octets).unwrap_or_default();
-        // The first record's owner is the question's name, as a pointer or spelled out.
-        let owner_octets = match records.first() {
-            Some(0xc0..) => 2,
-            _ => self.query.end - HEADER_OCTETS - QUESTION_TAIL_OCTETS,
-        };
-        let first_type = records.get(owner_octets..).and_then(<[u8]>::first_chunk);
+        let is_resolvable =
+            target == OpenAlias::Own || (flags & RECURSION_DESIRED != 0 && self.may_recurse());
         match (octets.try_into(), self.octets_max.try_into()) {
-            (Ok(octets), Ok(octets_max)) if first_type == Some(&rtype::CNAME.to_be_bytes()) => {
-                Reply::Alias { octets, octets_max }
+            // SERVFAIL may have replaced the answer since the alias was written.
+            (Ok(octets), Ok(octets_max))
+                if is_resolvable && code & RCODE == Rcode::NoError as u8 =>
+            {
+                Reply::Alias {
+                    octets,
+                    octets_max,
+                    has_edns: self.edns.is_some(),
+                }
             }
             _ => reply,
         }

@@ -4,7 +4,7 @@
 //! `question` decodes, `subject` reads the name, `service`, `node`, `zone` and `reverse` say which
 //! records there are, `encode` writes them over the query. Nothing here locks, allocates (once the
 //! names asked are known) or waits. `elsewhere` has another datacenter's views answer, and `handover`
-//! picks the queries for the recursors and for the zone's primary.
+//! picks the queries for the recursors, for the alias follower and for the zone's primary.
 //!
 //! **Invariant**: an accepted query always gets a reply.
 
@@ -146,10 +146,13 @@ impl Responder {
                 self.last.stale = self.tools.stale;
                 self.last.partial = self.tools.is_partial;
                 self.last.failed_over = self.tools.failed_over.is_some();
-                if settings.has_recursors() {
-                    return exchange.offer_alias(buffer, reply);
+                if settings.has_recursors() && !exchange.may_recurse() {
+                    handover::deny_recursion(buffer, reply);
                 }
-                reply
+                match self.tools.open_alias {
+                    None => reply,
+                    Some(target) => exchange.hand_over_alias(buffer, reply, target),
+                }
             }
         }
     }
@@ -349,9 +352,8 @@ impl Exchange<'_> {
     }
 
     fn answer_reverse(&self, tools: &mut Tools, buffer: &mut [u8], zone: &Zone) -> Reply {
-        if self.settings.has_recursors()
-            && reverse::is_for_recursors(self.name, zone, self.query.qtype)
-        {
+        let may_recurse = self.may_recurse();
+        if may_recurse && reverse::is_for_recursors(self.name, zone, self.query.qtype) {
             return Reply::Forward;
         }
         let (verdict, age) = match self.staleness(tools, false) {
@@ -365,7 +367,14 @@ impl Exchange<'_> {
         let mut message = self.message(buffer, self.settings.primary());
         let verdict = match verdict {
             Some(verdict) => Some(verdict),
-            None => reverse::answer(&self.context(), tools, &mut message, self.name, zone),
+            None => reverse::answer(
+                &self.context(),
+                tools,
+                &mut message,
+                self.name,
+                zone,
+                may_recurse,
+            ),
         };
         match verdict {
             Some(verdict) => self.conclude(tools, &mut message, verdict, age),

@@ -17,7 +17,6 @@ use super::*;
 use crate::clock;
 use crate::dns::config::{SlowLimits, TcpLimits};
 use crate::dns::handler::{QuerySummary, ReceivedQuery, Reply, Transport};
-use crate::dns::static_zones::Answer;
 use crate::dns::{StaticZones, UpstreamFacts};
 
 /// Says yes to everything: the query comes back as a response.
@@ -784,7 +783,7 @@ mod slow {
                 transport: Transport::Udp,
                 source: SocketAddr::new(client.parse().unwrap(), 5_353),
             };
-            let Answer::Made(answer) = zones.answer(&octets, &received, &settings).await else {
+            let Some((_, answer)) = zones.answer(&octets, &received, &settings) else {
                 panic!("no answer to {client}");
             };
             assert_eq!(read(&answer).metadata.truncation, truncated, "{client}");
@@ -836,6 +835,31 @@ mod slow {
             assert!(text.contains(&format!("herald_{metric}_total 4")), "{text}");
             running.stop().await;
         }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_alias_that_finds_no_room_gets_servfail() {
+        struct Aliasing;
+        impl Handler for Aliasing {
+            fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply {
+                let settings = Help::from(zones()).settings.load_full();
+                let answered = zones().answer(&buffer[..received.length], received, &settings);
+                let (step, answer) = answered.unwrap();
+                assert!(matches!(step, Reply::Alias { .. }));
+                buffer[..answer.len()].copy_from_slice(&answer);
+                step
+            }
+        }
+        let slow = SlowLimits {
+            queries_max: 0,
+            ..SlowLimits::default()
+        };
+        let running = begin(&Config { slow, ..config() }, zones(), || Aliasing);
+        for edns in [None, Some(1_232)] {
+            let query = question("ftp.example.", RecordType::A, edns);
+            assert_failure(&ask_udp(&running.client(), &query), edns.is_some());
+        }
+        running.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -2,6 +2,7 @@
 //! queries, along the way that a query would take.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hickory_proto::op::Message;
@@ -14,12 +15,12 @@ use crate::types::Datacenter;
 use super::super::answer::{Responder, Sources};
 use super::super::batch::OCTETS_MAX;
 use super::super::behind::UpstreamFacts;
+use super::super::desk::Desks;
 use super::super::encode::rtype;
 use super::super::handler::{Handler, ReceivedQuery, Reply, Transport};
 use super::super::question::CLASS_IN;
 use super::super::settings::Settings;
 use super::super::slow::Help;
-use super::super::static_zones::Answer;
 use super::{ClientAnswer, Question, Records};
 
 /// Octets that most clients with EDNS offer room for.
@@ -64,9 +65,12 @@ pub(super) async fn ask_all(
     question: &Question,
 ) -> (Vec<Vec<u8>>, Option<Datacenter>) {
     let mut responder = Responder::new(sources.clone());
+    // The targets of aliases get other responders, so that this one tells of the name itself.
+    let sources = sources.clone();
+    let targets = Desks::new(Arc::new(move || Responder::new(sources.clone())));
     let mut replies = Vec::with_capacity(CLIENTS.len());
     for client in &CLIENTS {
-        replies.push(ask(&mut responder, help, question, client).await);
+        replies.push(ask(&mut responder, &targets, help, question, client).await);
     }
     (replies, responder.failed_over().cloned())
 }
@@ -74,6 +78,7 @@ pub(super) async fn ask_all(
 /// From the worker to the slow path, as a query goes; empty where that would be SERVFAIL.
 async fn ask(
     responder: &mut Responder,
+    targets: &Desks<Responder>,
     help: &Help,
     question: &Question,
     client: &Client,
@@ -89,26 +94,24 @@ async fn ask(
     let settings = help.settings.load_full();
     let (step, message) = match responder.handle(&received, &mut buffer) {
         Reply::Slow => {
-            match help.zones.answer(&query, &received, &settings).await {
-                Answer::Made(answer) => return answer,
-                Answer::Failed => return Vec::new(),
-                Answer::NotCovered => {}
+            if let Some(next) = help.zones.answer(&query, &received, &settings) {
+                next
+            } else {
+                let attempt =
+                    |known: &UpstreamFacts| responder.attempt(&received, &mut buffer, known);
+                let settled = help
+                    .behind
+                    .settle(&help.datacenters, clock::now() + ASK, attempt);
+                settled.await.unwrap_or((Reply::Drop, Vec::new()))
             }
-            let attempt = |known: &UpstreamFacts| responder.attempt(&received, &mut buffer, known);
-            let settled = help
-                .behind
-                .settle(&help.datacenters, clock::now() + ASK, attempt);
-            settled.await.unwrap_or((Reply::Drop, Vec::new()))
         }
         step => (step, step.message(&received, &buffer).to_vec()),
     };
-    let completion = || {
-        help.recursors
-            .complete(step, &message, &received, &settings)
-    };
     match step {
-        Reply::Forward => completion().await.answer.unwrap_or_default(),
-        Reply::Alias { .. } => completion().await.answer.unwrap_or(message),
+        Reply::Forward | Reply::Alias { .. } => {
+            let answer = help.complete(targets, step, &message, &received).await;
+            answer.unwrap_or_default()
+        }
         // Only the SOA record is shown: an explanation must not hand out the zone.
         Reply::Transfer if question.qtype() == rtype::SOA => help
             .transfer(&message, &received)

@@ -1,37 +1,35 @@
-//! Asks the recursors in turn through hickory's resolver, and keeps their answers in its cache.
+//! Asks the recursors in turn, once for all clients that have the same question at the same time.
 //!
-//! Each recursor is a pool of its own. One pool of all would stop at the first SERVFAIL, and a silent
-//! recursor would use up the time of the others.
+//! Recursors are not equals: the first may know inside names that a public one behind it denies. So
+//! only a silent one loses its place, and the answers of a fallback live briefly.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use hickory_proto::op::{DnsRequest, DnsRequestOptions, Message, OpCode, Query, ResponseCode};
-use hickory_proto::rr::Name;
-use hickory_resolver::config::{NameServerConfig, ResolverOpts};
-use hickory_resolver::net::runtime::TokioRuntimeProvider;
-use hickory_resolver::net::xfer::{DnsHandle as _, FirstAnswer as _};
-use hickory_resolver::net::{DnsError, NetError};
-use hickory_resolver::{NameServerPool, PoolContext, ResponseCache, TlsConfig, TtlConfig};
+use futures_util::future::{FutureExt as _, Shared};
+use hickory_proto::op::Message;
+use hickory_proto::rr::RData;
 use prometheus_client::metrics::counter::Counter;
 use rand::seq::SliceRandom as _;
-use tokio::sync::Semaphore;
-use tokio::time::Instant;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-use crate::clock;
+use super::cache::{self, Cache};
+use super::exchange::Request;
+use super::server::Server;
+use crate::client::Transport;
+use crate::dns::edns::Code;
 use crate::dns::options::{RecursorOptions, Strategy};
+use crate::dns::response;
 use crate::metrics::figures;
+use crate::task::Tasks;
 
-/// Most answers in each of the two caches.
-const CACHED_MAX: u64 = 4_096;
-/// Most octets of an answer that is cached. In memory it takes up to twenty times as many.
-const CACHED_OCTETS_MAX: usize = 1_232;
-/// Most targets of aliases that are remembered as late.
-const LATE_MAX: usize = 1_024;
-/// Time for which a recursor that has failed is asked last, before one query tries it in its place again.
-const SILENCE: Duration = Duration::from_secs(10);
+/// Longest TTL of a denial from a fallback.
+const FALLBACK_MAX_NEGATIVE_TTL: Duration = Duration::from_secs(5);
+/// Longest TTL of a fallback's records, which may be the outside view of an inside name.
+const FALLBACK_MAX_TTL: Duration = Duration::from_secs(30);
 
 figures! {
     /// The figures of the recursors.
@@ -41,245 +39,149 @@ figures! {
     }
 }
 
-/// A question for the recursors, with the flags that change their answer.
-#[derive(Clone, Debug)]
-pub(super) struct Request {
-    pub(super) question: Query,
-    /// DO: the answer is to carry signatures (RFC 3225).
-    pub(super) dnssec_ok: bool,
-    /// CD: the answer need not be validated (RFC 4035 §3.2.2).
-    pub(super) checking_disabled: bool,
-    /// Whether it is for the target of an alias, which has no time to try a recursor that has failed.
-    pub(super) is_alias: bool,
-}
-
-impl Request {
-    pub(super) fn of_alias(question: Query) -> Self {
-        Self {
-            question,
-            dnssec_ok: false,
-            checking_disabled: false,
-            is_alias: true,
-        }
-    }
-
-    fn message(&self) -> DnsRequest {
-        let mut options = DnsRequestOptions::default();
-        options.use_edns = true;
-        options.recursion_desired = true;
-        options.edns_set_dnssec_ok = self.dnssec_ok;
-        let mut request = DnsRequest::from_query(self.question.clone(), options);
-        request.metadata.checking_disabled = self.checking_disabled;
-        request.metadata.authentic_data = true;
-        request
-    }
-}
+/// The result of a lookup in flight.
+type Lookup = Shared<oneshot::Receiver<Message>>;
 
 /// The recursors of one configuration, and their answers.
 #[derive(derive_more::Debug)]
 pub(super) struct Resolver {
     pub(super) options: RecursorOptions,
     #[debug(skip)]
-    recursors: Vec<Recursor>,
-    cache: ResponseCache,
-    /// Answers with signatures: hickory's key is the question alone.
-    signed_cache: ResponseCache,
-    /// The targets that an alias has waited for in vain, until they are answered.
-    late: Mutex<HashSet<Query>>,
-    in_flight: Arc<Semaphore>,
+    pub(super) cache: Cache,
+    servers: Vec<Arc<Server>>,
+    /// Each entry holds a permit, which bounds them.
+    #[debug(skip)]
+    lookups: Mutex<HashMap<Request, Lookup>>,
     figures: Figures,
+    tasks: Tasks,
 }
 
 impl Resolver {
-    pub(super) fn new(
-        options: &RecursorOptions,
-        in_flight: Arc<Semaphore>,
-        figures: Figures,
-    ) -> Self {
-        let mut pool = ResolverOpts::default();
-        pool.timeout = options.timeout;
-        pool.max_active_requests = usize::from(u16::MAX);
-        let tls = TlsConfig::new().expect("without TLS there is nothing to fail");
-        let context = Arc::new(PoolContext::new(pool, tls));
-        let recursor = |address: &SocketAddr| Recursor::new(*address, Arc::clone(&context));
-        let cache = || ResponseCache::new(CACHED_MAX, TtlConfig::default());
+    pub(super) fn new(options: &RecursorOptions, figures: Figures, tasks: &Tasks) -> Self {
+        let server = |address: &SocketAddr| Arc::new(Server::new(*address, options.timeout, tasks));
         Self {
             options: options.clone(),
-            recursors: options.addresses.iter().map(recursor).collect(),
-            cache: cache(),
-            signed_cache: cache(),
-            late: Mutex::default(),
-            in_flight,
+            cache: Cache::new(options.cache_entries),
+            servers: options.addresses.iter().map(server).collect(),
+            lookups: Mutex::default(),
             figures,
+            tasks: tasks.clone(),
         }
     }
 
-    /// Whether an answer to `question` is unlikely: it was late the last time, or all recursors are silent.
-    pub(super) fn is_hopeless(&self, question: &Query) -> bool {
-        self.late().contains(question) || self.recursors.iter().all(|it| it.health().is_silent)
-    }
-
-    /// Remembers that an alias has waited for `question` in vain.
-    pub(super) fn note_late(&self, question: Query) {
-        let mut late = self.late();
-        if late.len() >= LATE_MAX {
-            late.clear();
-        }
-        late.insert(question);
-    }
-
-    fn late(&self) -> MutexGuard<'_, HashSet<Query>> {
-        self.late.lock().expect("no holder of this lock panics")
-    }
-
-    /// Gives a NOERROR or NXDOMAIN; `None` if no recursor has one, or too many queries wait already.
-    pub(super) async fn resolve(&self, request: Request) -> Option<Message> {
-        let answer = self.find(&request).await?;
-        if request.is_alias {
-            self.late().remove(&request.question);
-        }
-        Some(answer)
-    }
-
-    async fn find(&self, request: &Request) -> Option<Message> {
+    /// Returns NOERROR or NXDOMAIN; SERVFAIL if no recursor has one, or `in_flight` has no permit.
+    pub(super) async fn resolve(
+        self: &Arc<Self>,
+        request: Request,
+        transport: Transport,
+        in_flight: &Arc<Semaphore>,
+    ) -> Message {
         let count = |outcome| self.figures.lookups.with([outcome]).inc();
-        let cache = match request {
-            // Data that fails validation must not reach other clients.
-            _ if request.checking_disabled => None,
-            _ if request.dnssec_ok => Some(&self.signed_cache),
-            _ => Some(&self.cache),
-        };
-        if let Some(found) = cache.and_then(|it| it.get(&request.question, clock::monotonic())) {
+        let failure = || response::failure(Code::NoReachableAuthority);
+        if let Some(found) = self.cache.get(&request) {
             count("cached");
-            return final_answer(found);
+            return found;
         }
-        let Ok(_place) = self.in_flight.try_acquire() else {
+        let Ok(permit) = Arc::clone(in_flight).try_acquire_owned() else {
             count("busy");
-            return None;
+            return failure();
         };
-        for recursor in self.order(!request.is_alias) {
-            let result = recursor.ask(request, self.options.timeout).await;
-            if matches!(result, Err(NetError::Timeout)) {
-                self.figures.timeouts.inc();
-            }
-            let Some(answer) = final_answer(result.clone()) else {
-                continue;
-            };
-            if let Some(cache) = cache.filter(|_| is_cacheable(request, &answer, result.is_err())) {
-                cache.insert(request.question.clone(), result, clock::monotonic());
-            }
-            count("answered");
-            return Some(answer);
-        }
-        count("failed");
-        None
+        let (lookup, _permit) = self.join(request, transport, permit);
+        let found = lookup.await.unwrap_or_else(|_| failure());
+        let is_answered = response::is_conclusive(&found);
+        count(if is_answered { "answered" } else { "failed" });
+        found
     }
 
-    fn order(&self, may_retry: bool) -> Vec<&Recursor> {
-        let mut order: Vec<_> = self.recursors.iter().collect();
-        if self.options.strategy == Strategy::Random {
-            order.shuffle(&mut rand::rng());
+    /// Joins the lookup of `request`. A new one takes the permit, and runs to its end even if the
+    /// client gives up: the cache then has the answer for the next try.
+    fn join(
+        self: &Arc<Self>,
+        request: Request,
+        transport: Transport,
+        permit: OwnedSemaphorePermit,
+    ) -> (Lookup, Option<OwnedSemaphorePermit>) {
+        let mut lookups = self.lookups();
+        // Many equal questions in flight would make a forged response easier (RFC 5452 §5).
+        if let Some(lookup) = lookups.get(&request) {
+            return (lookup.clone(), Some(permit));
         }
-        order.sort_by_cached_key(|recursor| recursor.goes_last(may_retry));
+        let (sender, receiver) = oneshot::channel();
+        let lookup = receiver.shared();
+        lookups.insert(request.clone(), lookup.clone());
+        let resolver = Arc::clone(self);
+        self.tasks.spawn(async move {
+            let found = resolver.ask_in_turn(&request, transport).await;
+            resolver.lookups().remove(&request);
+            drop((sender.send(found), permit));
+        });
+        (lookup, None)
+    }
+
+    async fn ask_in_turn(&self, request: &Request, transport: Transport) -> Message {
+        let mut failure = response::failure(Code::NoReachableAuthority);
+        for (place, server) in self.order() {
+            match server.ask(request, transport).await {
+                Ok(mut found) if response::is_conclusive(&found) => {
+                    found.metadata.authoritative = false;
+                    found.signature = None;
+                    self.limit_ttls(request, &mut found, place > 0);
+                    self.cache.insert(request, &found);
+                    return found;
+                }
+                // The recursor's own reason, such as a bad signature, says more than herald's.
+                Ok(found) if !response::extended_errors(&found).is_empty() => {
+                    failure.edns = found.edns;
+                }
+                Err(error) if error.kind() == ErrorKind::TimedOut => {
+                    self.figures.timeouts.inc();
+                }
+                Ok(_) | Err(_) => {}
+            }
+        }
+        failure
+    }
+
+    /// Lists the recursors with the silent ones last, each with the place that the strategy gave it.
+    fn order(&self) -> Vec<(usize, Arc<Server>)> {
+        let mut servers = self.servers.clone();
+        if self.options.strategy == Strategy::Random {
+            servers.shuffle(&mut rand::rng());
+        }
+        let mut order: Vec<_> = servers.into_iter().enumerate().collect();
+        order.sort_by_cached_key(|(_, server)| server.is_silent());
         order
     }
-}
 
-/// Gives the answer if it ends the search. hickory reports one without records as an error.
-fn final_answer(result: Result<Message, NetError>) -> Option<Message> {
-    let message = match result {
-        Ok(message) => message,
-        Err(NetError::Dns(DnsError::NoRecordsFound(denial))) => {
-            let mut message = Message::error_msg(0, OpCode::Query, denial.response_code);
-            message.authorities = denial.authorities.unwrap_or_default().to_vec();
-            message
+    /// Lowers the TTLs in the message itself, so that the limits also hold in the clients' caches.
+    fn limit_ttls(&self, request: &Request, found: &mut Message, is_fallback: bool) {
+        let (mut positive, mut negative) = (self.options.max_ttl, self.options.max_negative_ttl);
+        if is_fallback {
+            positive = positive.min(FALLBACK_MAX_TTL);
+            negative = negative.min(FALLBACK_MAX_NEGATIVE_TTL);
         }
-        Err(_) => return None,
-    };
-    let code = message.response_code;
-    matches!(code, ResponseCode::NoError | ResponseCode::NXDomain).then_some(message)
-}
-
-/// Whether the answer is small, and hickory knows its lifetime. A denial behind an alias would live as
-/// long as the alias.
-fn is_cacheable(request: &Request, answer: &Message, is_denial: bool) -> bool {
-    let asked = request.question.query_type;
-    (is_denial || answer.answers.iter().any(|it| it.record_type() == asked))
-        && answer
-            .to_vec()
-            .is_ok_and(|it| it.len() <= CACHED_OCTETS_MAX)
-}
-
-/// One name server.
-struct Recursor {
-    address: SocketAddr,
-    pool: NameServerPool<TokioRuntimeProvider>,
-    health: Mutex<Health>,
-}
-
-#[derive(Default)]
-struct Health {
-    /// Time of its last response.
-    heard: Option<Instant>,
-    /// The name that it has not answered since, and the time at which it was last tried.
-    failed: Option<(Name, Instant)>,
-    /// Whether it has failed for two names in a row. One alone may be the fault of that name's servers.
-    is_silent: bool,
-}
-
-impl Recursor {
-    fn new(address: SocketAddr, context: Arc<PoolContext>) -> Self {
-        let mut config = NameServerConfig::udp_and_tcp(address.ip());
-        for connection in &mut config.connections {
-            connection.port = address.port();
-        }
-        Self {
-            address,
-            pool: NameServerPool::from_config([config], context, TokioRuntimeProvider::new()),
-            health: Mutex::default(),
-        }
-    }
-
-    fn health(&self) -> MutexGuard<'_, Health> {
-        self.health.lock().expect("no holder of this lock panics")
-    }
-
-    /// Whether it has failed, unless this query is the one to try it again.
-    fn goes_last(&self, may_retry: bool) -> bool {
-        let now = clock::now();
-        match &mut self.health().failed {
-            Some((_, tried)) if may_retry && now - *tried >= SILENCE => {
-                *tried = now;
-                false
-            }
-            failed => failed.is_some(),
-        }
-    }
-
-    async fn ask(&self, request: &Request, timeout: Duration) -> Result<Message, NetError> {
-        let sent = clock::now();
-        let response = self.pool.send(request.message()).first_answer();
-        let response = tokio::time::timeout(timeout, response).await;
-        let response = response.unwrap_or(Err(NetError::Timeout));
-        let (address, mut health) = (self.address, self.health());
-        match &response {
-            Ok(_) | Err(NetError::Dns(_)) => {
-                (health.heard, health.failed) = (Some(clock::now()), None);
-                if std::mem::take(&mut health.is_silent) {
-                    tracing::info!("recursor {address} answers again");
-                }
-            }
-            // It has answered other questions meanwhile: only this name is slow.
-            Err(_) if health.heard > Some(sent) => {}
-            Err(error) => {
-                let name = &request.question.name;
-                let before = health.failed.replace((name.clone(), clock::now()));
-                if before.is_some_and(|(other, _)| other != *name) && !health.is_silent {
-                    health.is_silent = true;
-                    tracing::warn!("recursor {address} does not answer: {error}");
+        let is_denial = cache::is_denial(request, found);
+        let sections = [
+            (&mut found.answers, positive),
+            (
+                &mut found.authorities,
+                if is_denial { negative } else { positive },
+            ),
+            (&mut found.additionals, positive),
+        ];
+        for (records, limit) in sections {
+            let limit = u32::try_from(limit.as_secs()).unwrap_or(u32::MAX);
+            for record in records {
+                record.ttl = record.ttl.min(limit);
+                if is_denial && let RData::SOA(soa) = &record.data {
+                    // RFC 2308 §5.
+                    record.ttl = record.ttl.min(soa.minimum);
                 }
             }
         }
-        response.map(hickory_proto::op::DnsResponse::into_message)
+    }
+
+    fn lookups(&self) -> MutexGuard<'_, HashMap<Request, Lookup>> {
+        self.lookups.lock().expect("no holder of this lock panics")
     }
 }

@@ -221,6 +221,12 @@ impl Settings {
         !self.recursors.addresses.is_empty()
     }
 
+    /// Whether there are recursors, and `client` may use them.
+    #[inline]
+    pub(super) fn recurses_for(&self, client: IpAddr) -> bool {
+        self.has_recursors() && self.recursors.allows(client)
+    }
+
     /// Octets of the largest datagram to `client`, which takes `accepted`: 512 where it has said
     /// nothing.
     pub(super) fn datagram_max(&self, client: IpAddr, accepted: Option<u16>) -> u16 {

@@ -1,36 +1,31 @@
-//! Static zones: RFC 1035 §5 master files, loaded at start and served by hickory-server.
+//! Static zones: RFC 1035 §5 master files, loaded at start and served on the slow path.
 //!
-//! A directory holds a file for each zone, `<origin>.zone`. Owns reading the files and the size
-//! of an answer; when a query comes here is decided by `answer`, that it is answered in time is
-//! `slow`. `entries` cuts a file into directives and records, and `records` makes the zone of them.
+//! A directory holds a file for each zone, `<origin>.zone`. `entries` cuts a file into directives and
+//! records, `records` parses those, and `zone` looks names up.
 //!
 //! **Invariant**: what the parser cannot digest is refused before or while it parses; a bad file
 //! is an error at start and never a panic.
 
+use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use async_trait::async_trait;
-use hickory_proto::op::Edns;
-use hickory_proto::rr::{Name, Record};
-use hickory_proto::serialize::binary::BinEncoder;
-use hickory_server::net::NetError;
-use hickory_server::net::runtime::TokioTime;
-use hickory_server::net::xfer::Protocol;
-use hickory_server::server::{Request, RequestHandler, ResponseHandler, ResponseInfo};
-use hickory_server::store::in_memory::InMemoryZoneHandler;
-use hickory_server::zone_handler::{Catalog, MessageResponse};
+use hickory_proto::op::{Edns, Message, Query};
+use hickory_proto::rr::{Name, RecordType};
 
-use super::handler::{ReceivedQuery, Transport};
-use super::settings::Settings;
+use super::handler::{ReceivedQuery, Reply};
+use super::response;
+use super::settings::{Home, Settings};
 use entries::Refusal;
+use zone::Zone;
 
 mod entries;
 mod records;
 #[cfg(test)]
 mod tests;
+mod zone;
 
 /// Ending of a zone file's name.
 const EXTENSION: &str = "zone";
@@ -38,29 +33,12 @@ const EXTENSION: &str = "zone";
 /// Longest file.
 const FILE_OCTETS_MAX: u64 = 64 * 1024 * 1024;
 
-/// The EDNS size that answers advertise: what fits common paths without fragments.
-const EDNS_OCTETS: u16 = 1_232;
-
-/// Octets that most answers have room in.
-const COMMON_OCTETS: usize = 512;
-
 /// The loaded zones. Clones share them.
 #[derive(Clone, derive_more::Debug, Default)]
 pub struct StaticZones {
     #[debug(skip)]
-    catalog: Arc<Catalog>,
+    zones: Arc<HashMap<Name, Zone>>,
     origins: Vec<String>,
-}
-
-/// The outcome of a query to the static zones.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Answer {
-    /// A message for the client.
-    Made(Vec<u8>),
-    /// The answer could not be encoded.
-    Failed,
-    /// It asks for no name of these zones.
-    NotCovered,
 }
 
 /// Why zones were not loaded. Nothing of the directory is served then.
@@ -112,15 +90,15 @@ impl StaticZones {
             }
         }
         paths.sort();
-        let mut catalog = Catalog::new();
+        let mut zones = HashMap::new();
         let mut origins = Vec::new();
         for path in paths {
             let (origin, zone) = read(&path)?;
             origins.push(origin.to_ascii());
-            catalog.upsert(origin.into(), vec![Arc::new(zone)]);
+            zones.insert(origin, zone);
         }
         Ok(Self {
-            catalog: Arc::new(catalog),
+            zones: Arc::new(zones),
             origins,
         })
     }
@@ -131,48 +109,62 @@ impl StaticZones {
         &self.origins
     }
 
-    /// Answers `query`, in no more octets than `settings` allow and its client takes.
-    pub(crate) async fn answer(
+    /// Answers `query`, and returns the next step with its message. `None` if the name is not of a
+    /// static zone, or the query is malformed.
+    pub(crate) fn answer(
         &self,
         query: &[u8],
         received: &ReceivedQuery,
         settings: &Settings,
-    ) -> Answer {
-        let protocol = match received.transport {
-            Transport::Udp => Protocol::Udp,
-            Transport::Tcp => Protocol::Tcp,
-        };
-        let request = match Request::from_bytes(query.to_vec(), received.source, protocol) {
-            Ok(request) if self.covers(&request) => request,
-            // Malformed queries are left to `question`, which judges all others too.
-            _ => return Answer::NotCovered,
-        };
-        let accepted = request.edns.as_ref().map(Edns::max_payload);
-        let collect = Collect {
-            limit: received.answer_max(accepted, settings),
-            encoded: Arc::default(),
-        };
-        self.catalog
-            .handle_request::<_, TokioTime>(&request, collect.clone())
-            .await;
-        let mut encoded = collect
-            .encoded
-            .lock()
-            .expect("no holder of this lock panics");
-        match std::mem::take(&mut *encoded) {
-            octets if octets.is_empty() => Answer::Failed,
-            octets => Answer::Made(octets),
+    ) -> Option<(Reply, Vec<u8>)> {
+        if self.zones.is_empty() {
+            return None;
         }
+        let (parsed, client) = (Message::from_vec(query).ok()?, received.source.ip());
+        let question = parsed.queries.first()?;
+        // The catalog's domain may lie within a static zone.
+        if !matches!(response::home(&question.name, settings), Home::Slow) {
+            return None;
+        }
+        let found = self.lookup(question)?;
+        // A stub resolver cannot follow a referral (RFC 1034 §4.3.1).
+        if response::is_referral(&found)
+            && parsed.recursion_desired
+            && settings.recurses_for(client)
+        {
+            return Some((Reply::Forward, query.to_vec()));
+        }
+        let is_alias = response::has_type(&found.answers, RecordType::CNAME);
+        let answer = response::to_query(&parsed, found, client, settings);
+        let accepted = parsed.edns.as_ref().map(Edns::max_payload);
+        let octets_max = received.answer_max(accepted, settings);
+        if is_alias && response::follows_aliases(question.query_type) {
+            let bytes = answer.to_vec().ok()?;
+            let step = Reply::Alias {
+                octets: bytes.len().try_into().ok()?,
+                octets_max,
+                has_edns: accepted.is_some(),
+            };
+            return Some((step, bytes));
+        }
+        let bytes = response::encode(answer, octets_max, true, settings)?;
+        Some((Reply::Send(bytes.len()), bytes))
     }
 
-    fn covers(&self, request: &Request) -> bool {
-        let info = request.request_info();
-        info.is_ok_and(|info| self.catalog.find(info.query.name()).is_some())
+    /// Looks `question` up in the longest zone that has its name.
+    pub(super) fn lookup(&self, question: &Query) -> Option<Message> {
+        let (name, query_type) = (&question.name, question.query_type);
+        let depths = (0..=name.iter().count()).rev();
+        let mut zones = depths.filter_map(|depth| self.zones.get(&name.trim_to(depth)));
+        let longest = zones.next()?;
+        // RFC 4035 §3.1.4.1: the DS records of a zone are in its parent.
+        let parent = zones.find(|zone| query_type == RecordType::DS && zone.delegates(name));
+        Some(parent.unwrap_or(longest).lookup(name, query_type))
     }
 }
 
 /// Reads the zone that the file at `path` is named after.
-fn read(path: &Path) -> Result<(Name, InMemoryZoneHandler), ZonesError> {
+fn read(path: &Path) -> Result<(Name, Zone), ZonesError> {
     let bad = |Refusal { line, reason }| ZonesError::Bad {
         path: path.to_owned(),
         line,
@@ -202,40 +194,4 @@ fn origin_of(path: &Path) -> Result<Name, String> {
 fn unreadable(path: &Path) -> impl FnOnce(io::Error) -> ZonesError {
     let path = path.to_owned();
     move |source| ZonesError::Read { path, source }
-}
-
-/// Takes the response that the catalog makes.
-#[derive(Clone)]
-struct Collect {
-    limit: u16,
-    encoded: Arc<Mutex<Vec<u8>>>,
-}
-
-#[async_trait]
-impl ResponseHandler for Collect {
-    async fn send_response<'a>(
-        &mut self,
-        mut response: MessageResponse<
-            '_,
-            'a,
-            impl Iterator<Item = &'a Record> + Send + 'a,
-            impl Iterator<Item = &'a Record> + Send + 'a,
-            impl Iterator<Item = &'a Record> + Send + 'a,
-            impl Iterator<Item = &'a Record> + Send + 'a,
-        >,
-    ) -> Result<ResponseInfo, NetError> {
-        let edns: Option<Edns> = response.edns().cloned().map(|mut edns| {
-            edns.set_max_payload(EDNS_OCTETS);
-            edns
-        });
-        if let Some(edns) = &edns {
-            response.set_edns(edns);
-        }
-        let mut octets = Vec::with_capacity(COMMON_OCTETS);
-        let mut encoder = BinEncoder::new(&mut octets);
-        encoder.set_max_size(self.limit);
-        let info = response.destructive_emit(&mut encoder)?;
-        *self.encoded.lock().expect("no holder of this lock panics") = octets;
-        Ok(info)
-    }
 }

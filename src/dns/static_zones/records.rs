@@ -16,6 +16,7 @@ use hickory_server::store::in_memory::InMemoryZoneHandler;
 use hickory_server::zone_handler::{AxfrPolicy, ZoneType};
 
 use super::entries::{self, Entry, Refusal};
+use super::zone::Zone;
 
 /// The reason against a first record that begins with a blank.
 pub(super) const NO_NAME: &str = "the first record has no name: its line begins with a blank";
@@ -24,7 +25,7 @@ pub(super) const NO_NAME: &str = "the first record has no name: its line begins 
 pub(super) const NO_TTL: &str = "the record has no TTL, and no $TTL comes before it";
 
 /// Reads `file` as the zone `apex`.
-pub(super) fn read(apex: &Name, file: &[u8]) -> Result<InMemoryZoneHandler, Refusal> {
+pub(super) fn read(apex: &Name, file: &[u8]) -> Result<Zone, Refusal> {
     let mut reader = Reader {
         zone: InMemoryZoneHandler::empty(apex.clone(), ZoneType::Primary, AxfrPolicy::Deny),
         apex,
@@ -42,7 +43,10 @@ pub(super) fn read(apex: &Name, file: &[u8]) -> Result<InMemoryZoneHandler, Refu
         let reason = format!("an SOA record must be present at {apex}");
         return Err(Refusal::of_file(reason));
     }
-    Ok(reader.zone)
+    // hickory's own lookup departs from the RFCs for wildcards, delegations and denials.
+    let sets = reader.zone.records_get_mut().values();
+    let records = sets.flat_map(|set| set.records_without_rrsigs().cloned());
+    Ok(Zone::new(apex.clone(), records))
 }
 
 /// The zone so far, and what the next entry inherits.
@@ -104,7 +108,7 @@ impl Reader<'_> {
             match record_type {
                 _ if is_copy && record_type != RecordType::SOA => return Ok(()),
                 // A name has one of these; hickory would keep either and drop the other.
-                RecordType::SOA | RecordType::CNAME | RecordType::ANAME => {
+                RecordType::SOA | RecordType::CNAME => {
                     return Err(format!("{name} has a second {record_type} record"));
                 }
                 _ => {}
@@ -153,6 +157,10 @@ fn ttl_and_type<'a>(
 /// Has hickory parse the data of one record.
 fn data(record_type: RecordType, fields: &[&str], origin: &Name) -> Result<RData, String> {
     let bad = |reason: String| format!("bad {record_type} record {:?}: {reason}", fields.join(" "));
+    // hickory parses this draft type, which no resolver knows.
+    if record_type == RecordType::ANAME {
+        return Err("ANAME is not supported: use a CNAME, or addresses".to_owned());
+    }
     if fields.is_empty() {
         return Err(format!("the {record_type} record has no data"));
     }
@@ -184,15 +192,15 @@ fn data(record_type: RecordType, fields: &[&str], origin: &Name) -> Result<RData
 
 /// Tells whether the data of a type is only names and numbers.
 fn has_names(record_type: RecordType) -> bool {
-    use RecordType::{ANAME, CNAME, MX, NS, PTR, SOA, SRV};
-    matches!(record_type, ANAME | CNAME | MX | NS | PTR | SOA | SRV)
+    use RecordType::{CNAME, MX, NS, PTR, SOA, SRV};
+    matches!(record_type, CNAME | MX | NS | PTR | SOA | SRV)
 }
 
 /// Counts the fields of the types for which hickory ignores further ones.
 fn fields_max(record_type: RecordType) -> Option<usize> {
     use RecordType as Type;
     match record_type {
-        Type::A | Type::AAAA | Type::ANAME | Type::CNAME | Type::NS | Type::PTR => Some(1),
+        Type::A | Type::AAAA | Type::CNAME | Type::NS | Type::PTR => Some(1),
         Type::HINFO | Type::MX => Some(2),
         Type::CAA => Some(3),
         Type::SRV => Some(4),

@@ -2,12 +2,14 @@
 
 use std::fmt::Write;
 
+use hickory_proto::rr::Record;
+
 use super::*;
 
 /// Lines 1 to 3 of most files here.
 const HEAD: &str = "$TTL 60\n@ IN SOA ns host 1 2 3 4 5\nwww IN A 192.0.2.1\n";
 
-fn read(octets: &[u8]) -> Result<InMemoryZoneHandler, Refusal> {
+fn read(octets: &[u8]) -> Result<Zone, Refusal> {
     records::read(&Name::from_str("example.").unwrap(), octets)
 }
 
@@ -15,7 +17,7 @@ fn read(octets: &[u8]) -> Result<InMemoryZoneHandler, Refusal> {
 fn assert_refused(cases: &[(&str, usize, &str)]) {
     for (text, line, reason) in cases {
         let file = format!("{HEAD}{text}\nlast IN TXT \"fine\"\n");
-        let refusal = read(file.as_bytes()).err().expect(text);
+        let refusal = read(file.as_bytes()).expect_err(text);
         assert_eq!(refusal.line, Some(*line), "{text}: {refusal:?}");
         assert!(refusal.reason.contains(reason), "{text}: {refusal:?}");
     }
@@ -28,9 +30,7 @@ fn sorted<'a>(records: impl Iterator<Item = &'a Record>) -> Vec<String> {
 }
 
 fn records_of(text: &str) -> Vec<String> {
-    let mut zone = read(text.as_bytes()).unwrap();
-    let sets = zone.records_get_mut().values();
-    sorted(sets.flat_map(|set| set.records_without_rrsigs()))
+    sorted(read(text.as_bytes()).unwrap().records())
 }
 
 #[test]
@@ -61,6 +61,7 @@ fn bad_records_name_their_line() {
         ("a CH TXT x", 4, "class CH is not served"),
         ("a CNAME b..c", 4, "a name or value in it is malformed"),
         ("a DNAME b", 4, "DNAME"),
+        ("a ANAME b", 4, "ANAME is not supported"),
         ("a..b A 192.0.2.1", 4, "\"a..b\" is not a domain name"),
     ]);
     let refusal = |text: &str| read(text.as_bytes()).err().unwrap();

@@ -539,10 +539,11 @@ mod chains {
             answer.answers(),
             ["a.service.consul. CNAME n1.node.consul."]
         );
+        assert_eq!(answer.soa_owner().as_deref(), Some("node.consul."));
     }
 
     #[test]
-    fn have_at_most_four_records() {
+    fn take_a_worker_at_most_four_records() {
         let mut world = chain(&[
             ("a", "b.service.consul"),
             ("b", "c.service.consul"),
@@ -553,6 +554,10 @@ mod chains {
         assert_eq!(world.ask(&ask("a.service.consul", "A")).answers().len(), 4);
         assert_eq!(world.ask(&ask("c.service.consul", "A")).answers().len(), 4);
         assert_eq!(world.ask(&ask("e.service.consul", "A")).answers().len(), 2);
+        for (name, qtype, is_whole) in [("a", "A", false), ("c", "A", true), ("c", "AAAA", true)] {
+            let step = world.step("127.0.0.1", &ask(&format!("{name}.service.consul"), qtype));
+            assert_eq!(matches!(step, Reply::Send(_)), is_whole, "{name} {qtype}");
+        }
     }
 
     #[test]

@@ -277,6 +277,35 @@ fn recursors_set_ra_and_take_unknown_reverse_names() {
 }
 
 #[test]
+fn only_private_and_listed_networks_may_use_the_recursors() {
+    let mut world = World::with(|options| {
+        options.recursors.addresses = vec![([192, 0, 2, 53], 53).into()];
+        options.recursors.allowed = vec!["198.51.100.0/24".parse().unwrap()];
+    });
+    world.node("ext", "www.example");
+    let [outside, reverse, alias] =
+        ["www.example", "9.9.9.9.in-addr.arpa", "ext.node.consul"].map(|name| ask(name, "A"));
+    let allowed = "127.0.0.9 10.1.2.3 172.31.0.1 192.168.0.1 100.64.0.1 169.254.0.1 ::1 fd00::1 \
+        fe80::1 ::ffff:10.0.0.1 198.51.100.7";
+    for client in allowed.split(' ') {
+        assert_eq!(world.step(client, &outside), Reply::Forward, "{client}");
+        assert_eq!(world.step(client, &reverse), Reply::Forward, "{client}");
+        assert!(matches!(world.step(client, &alias), Reply::Alias { .. }));
+    }
+    for client in ["192.0.2.1", "172.32.0.1", "100.128.0.1", "2001:db8::1"] {
+        for (question, code) in [
+            (&outside, ResponseCode::Refused),
+            (&reverse, ResponseCode::NXDomain),
+            (&alias, ResponseCode::NoError),
+        ] {
+            let answer = world.ask_from(client.parse().unwrap(), question);
+            assert_eq!(answer.rcode(), code, "{client}");
+            assert!(!answer.message.recursion_available, "{client}");
+        }
+    }
+}
+
+#[test]
 fn a_service_that_went_and_came_back_is_found() {
     let mut world = web();
     let question = ask("web.service.consul", "A");

@@ -404,7 +404,18 @@ impl World {
         Answer::read(&self.buffer[..length])
     }
 
-    /// The octets of a reply.
+    /// Returns the next step that a worker chooses for a query from `client`.
+    pub(in crate::dns) fn step(&mut self, client: &str, ask: &Ask) -> Reply {
+        let octets = ask.octets();
+        self.buffer[..octets.len()].copy_from_slice(&octets);
+        let received = ReceivedQuery {
+            source: SocketAddr::new(client.parse().unwrap(), 5353),
+            ..received(&octets, ask.transport)
+        };
+        self.responder.handle(&received, &mut self.buffer)
+    }
+
+    /// The octets of a reply, or of the part of it that the worker writes.
     pub(in crate::dns) fn raw(
         &mut self,
         octets: &[u8],
@@ -413,7 +424,9 @@ impl World {
         self.buffer[..octets.len()].copy_from_slice(octets);
         let received = received(octets, transport);
         match self.responder.handle(&received, &mut self.buffer) {
-            Reply::Send(length) => Ok(&self.buffer[..length]),
+            reply @ (Reply::Send(_) | Reply::Alias { .. }) => {
+                Ok(reply.message(&received, &self.buffer))
+            }
             other => Err(other),
         }
     }

@@ -1,0 +1,86 @@
+//! Turns the recursors as they are written into socket addresses. It takes every form that Consul takes.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
+
+use itertools::Itertools as _;
+
+use super::addresses::expand;
+
+const DNS_PORT: u16 = 53;
+
+/// Expands templates, and resolves host names through the system's resolver, which blocks.
+///
+/// # Errors
+/// A message that names the first entry without a usable address.
+pub(super) fn resolve(entries: &[String]) -> Result<Vec<SocketAddr>, String> {
+    let mut addresses = Vec::new();
+    for entry in entries {
+        // One entry may hold several recursors, as a template makes them.
+        for word in expand(entry)?.split_whitespace() {
+            let address = resolve_one(word);
+            addresses.push(address.map_err(|reason| format!("recursor {word:?}: {reason}"))?);
+        }
+    }
+    Ok(addresses.into_iter().unique().collect())
+}
+
+fn resolve_one(text: &str) -> Result<SocketAddr, String> {
+    let (host, port) = match text.rsplit_once(':') {
+        // An IPv6 address has a port only behind brackets.
+        Some((host, port)) if host.ends_with(']') || !host.contains(':') => (host, Some(port)),
+        _ => (text, None),
+    };
+    let number = match port {
+        None | Some("domain") => DNS_PORT,
+        Some(port) => {
+            let number = port.parse().ok().filter(|number| *number > 0);
+            number.ok_or("its port is not a number from 1 to 65535")?
+        }
+    };
+    let bare = host.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
+    let host = match bare.unwrap_or(host) {
+        "" => "0.0.0.0",
+        host => host,
+    };
+    let found = (host, number).to_socket_addrs();
+    let found = found.map_err(|error| format!("no IP address, and not resolved: {error}"))?;
+    // Like Go, prefer IPv4: `localhost` is often both, and a local server listens on one.
+    let mut address = found
+        .min_by_key(SocketAddr::is_ipv6)
+        .ok_or("it has no address")?;
+    match (address.ip(), port) {
+        (ip, _) if !ip.is_unspecified() => {}
+        (_, None) => return Err("nothing can be sent to a wildcard address".to_owned()),
+        // With a port, Go takes the wildcard address for this machine.
+        (IpAddr::V4(_), Some(_)) => address.set_ip(Ipv4Addr::LOCALHOST.into()),
+        (IpAddr::V6(_), Some(_)) => address.set_ip(Ipv6Addr::LOCALHOST.into()),
+    }
+    Ok(address)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_form_of_consul_is_taken() {
+        for (entry, expected) in [
+            ("192.0.2.1 192.0.2.2:54", "192.0.2.1:53 192.0.2.2:54"),
+            (
+                "fd00::1 [fd00::2] [::1]:54",
+                "[fd00::1]:53 [fd00::2]:53 [::1]:54",
+            ),
+            ("fe80::1%lo [fe80::2%1]:54", "[fe80::1%1]:53 [fe80::2%1]:54"),
+            ("localhost localhost:domain", "127.0.0.1:53"),
+            (":54 0.0.0.0:55", "127.0.0.1:54 127.0.0.1:55"),
+            ("", ""),
+        ] {
+            let found = resolve(&[entry.to_owned()]).unwrap();
+            assert_eq!(found.iter().join(" "), expected);
+        }
+        for entry in ["::", "[::]", "192.0.2.1:0", "192.0.2.1:", "unix:///run/dns"] {
+            let error = resolve(&[entry.to_owned()]).unwrap_err();
+            assert!(error.contains(entry), "{error}");
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! A recursor whose responses a test scripts.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use herald::task::Tasks;
+use hickory_proto::op::{Edns, Message, OpCode, ResponseCode};
+use hickory_proto::rr::rdata::SOA;
+use hickory_proto::rr::{Name, RData, Record};
+use tokio::net::UdpSocket;
+
+/// The TTL of all scripted records, in seconds.
+pub(crate) const DAY: u32 = 86_400;
+
+/// Serves UDP until the test ends. Where `respond` gives `None`, the query is dropped.
+pub(crate) async fn scripted(
+    respond: impl FnMut(&Message) -> Option<Message> + Send + 'static,
+) -> SocketAddr {
+    delayed(Duration::ZERO, respond).await
+}
+
+/// The same, with each response sent after `delay`.
+pub(crate) async fn delayed(
+    delay: Duration,
+    mut respond: impl FnMut(&Message) -> Option<Message> + Send + 'static,
+) -> SocketAddr {
+    let socket = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
+    let address = socket.local_addr().unwrap();
+    Tasks::new().spawn(async move {
+        let mut buffer = [0; 512];
+        loop {
+            let (length, client) = socket.recv_from(&mut buffer).await.unwrap();
+            let query = Message::from_vec(&buffer[..length]);
+            let Some(response) = query.ok().and_then(|query| respond(&query)) else {
+                continue;
+            };
+            let socket = Arc::clone(&socket);
+            Tasks::new().spawn(async move {
+                tokio::time::sleep(delay).await;
+                drop(socket.send_to(&response.to_vec().unwrap(), client).await);
+            });
+        }
+    });
+    address
+}
+
+/// Makes a response without records.
+pub(crate) fn empty(query: &Message, code: ResponseCode) -> Message {
+    let mut response = Message::error_msg(query.id, OpCode::Query, code);
+    response.metadata.recursion_available = true;
+    response.queries.clone_from(&query.queries);
+    response.edns = query.edns.as_ref().map(|_| Edns::new());
+    response
+}
+
+/// Makes a response with these IPv4 addresses.
+pub(crate) fn addresses(query: &Message, addresses: &[&str]) -> Message {
+    let mut response = empty(query, ResponseCode::NoError);
+    for address in addresses {
+        let (name, data) = (
+            query.queries[0].name.clone(),
+            RData::A(address.parse().unwrap()),
+        );
+        response.add_answer(Record::from_rdata(name, DAY, data));
+    }
+    response
+}
+
+/// Makes an NXDOMAIN that may be cached for a day.
+pub(crate) fn denial(query: &Message) -> Message {
+    let mut response = empty(query, ResponseCode::NXDomain);
+    let soa = SOA::new(Name::root(), Name::root(), 1, 1, 1, 1, DAY);
+    response.add_authority(Record::from_rdata(Name::root(), DAY, RData::SOA(soa)));
+    response
+}
+
+/// Whether the name of `query` begins with `prefix`.
+pub(crate) fn asks(query: &Message, prefix: &str) -> bool {
+    query.queries[0].name.to_ascii().starts_with(prefix)
+}
