@@ -85,6 +85,15 @@ impl Rotation {
         self.lock().current.first().copied()
     }
 
+    fn first_except(&self, skipped: &[SocketAddr]) -> Option<SocketAddr> {
+        let order = self.lock();
+        order
+            .current
+            .iter()
+            .copied()
+            .find(|it| !skipped.contains(it))
+    }
+
     /// Lists all servers by address.
     pub fn all(&self) -> Vec<SocketAddr> {
         let mut all = self.lock().current.clone();
@@ -244,12 +253,11 @@ impl Caller {
     ) -> Result<Vec<u8>, CallerError> {
         let begin = clock::now();
         let last = deadline.checked_sub(LAST_ATTEMPT).unwrap_or(begin);
-        // A server that only passes the call on has waited for a leader itself.
-        let is_deferred = self.is_blocking && self.blame != Blame::Connection;
-        let mut held_since = (!is_deferred).then_some(begin);
-        let mut others = self.rotation.len().saturating_sub(1);
+        let mut held_since = (!self.is_blocking).then_some(begin);
+        // Other calls turn the rotation too, so counting attempts could skip the one living server.
+        let mut unreachable = Vec::new();
+        let mut server = self.rotation.first().ok_or(CallerError::NoServers)?;
         loop {
-            let server = self.rotation.first().ok_or(CallerError::NoServers)?;
             let (body, sent) = (body(), clock::now());
             // Boxed, so that other calls do not carry the room for it.
             let silent = async { Box::pin(self.pool.until_silent(server)).await };
@@ -270,20 +278,23 @@ impl Caller {
             }
             let now = clock::now();
             match &error {
+                // A server that only passes the call on has waited for a leader itself.
+                CallError::Remote(_) if self.blame == Blame::Connection => return Err(error.into()),
                 CallError::Remote(text) if text.contains(NO_LEADER) => {
                     // No server holds a call this long without a leader: it had one in between.
-                    held_since.take_if(|_| is_deferred && now > sent + 2 * HOLD);
+                    held_since.take_if(|_| self.is_blocking && now > sent + 2 * HOLD);
                     let hold = last.min(*held_since.get_or_insert(now) + HOLD);
                     // A dead leader refuses the connection in each round, and must not end the hold.
-                    others = self.rotation.len().saturating_sub(1);
+                    unreachable.clear();
                     let Some(pause) = pause(now, hold, rand::rng().random()) else {
                         return Err(error.into());
                     };
                     tokio::time::sleep(pause).await;
                 }
-                CallError::Connect { .. } if others > 0 && now < deadline => others -= 1,
+                CallError::Connect { .. } if now < deadline => unreachable.push(server),
                 _ => return Err(error.into()),
             }
+            server = self.rotation.first_except(&unreachable).ok_or(error)?;
         }
     }
 

@@ -186,6 +186,32 @@ async fn only_a_blocking_query_still_waits_for_a_leader_after_seven_seconds() {
 }
 
 #[tokio::test]
+async fn the_living_server_is_reached_however_other_calls_turn_the_rotation() {
+    let (server, dead) = (TestServer::start().await, nobody().await);
+    let watched = Watched::new(&[dead, server.address]);
+    let body = || {
+        // The dead server is the first again after each attempt.
+        watched.caller.rotation.lock().current = vec![dead, dead, server.address];
+        Cow::Borrowed(NOTHING)
+    };
+    let call = watched.caller.call_anew("Test.Echo", body, later());
+    call.await.unwrap();
+}
+
+#[tokio::test]
+async fn a_relayed_call_does_not_wait_for_a_leader_a_second_time() {
+    let server = TestServer::start().await;
+    let usual = Watched::new(&[server.address]);
+    let relay = Caller {
+        blame: Blame::Connection,
+        ..usual.caller.clone()
+    };
+    let call = relay.call("Test.NoLeader", NOTHING, later());
+    call.await.unwrap_err();
+    assert_eq!(server.seen().count("Test.NoLeader"), 1);
+}
+
+#[tokio::test]
 async fn no_leader_is_told_within_the_deadline() {
     let (first, second) = (TestServer::start().await, TestServer::start().await);
     let watched = Watched::new(&[first.address, second.address]);
