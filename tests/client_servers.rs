@@ -386,21 +386,6 @@ async fn a_client_whose_server_is_gone_says_why() {
 }
 
 #[tokio::test]
-async fn a_list_of_more_than_64_mib_passes_a_client_agent() {
-    let (pair, value) = (Pair::start().await, "v".repeat(524_288));
-    for key in 0..130 {
-        put(pair.server.http_address(), &format!("/v1/kv/{key}"), &value).await;
-    }
-    let mut connection = crate::support::http::Connection::open(pair.client.http_address()).await;
-    connection
-        .send(b"HEAD /v1/kv/?recurse HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        .await;
-    let reply = connection.reply_to("HEAD").await.unwrap();
-    assert_eq!(reply.status, 200);
-    pair.stop().await;
-}
-
-#[tokio::test]
 async fn cache_control_decides_whether_a_cached_query_runs_again() {
     let pair = Pair::start().await;
     let query = json!({"Name": "q", "Service": {"Service": "consul"}}).to_string();

@@ -188,6 +188,12 @@ fn answer(method: &str, sequence: u64, body: &[u8]) -> Vec<u8> {
         "Test.Twice" => [good(), good()].concat(),
         "Test.Other" => response(sequence + 1, method, "", body),
         "Test.Half" => good()[..10].to_vec(),
+        "Test.Huge" => {
+            // A text of 65 MiB.
+            let mut text = vec![0; 5 + (65 << 20)];
+            text[..5].copy_from_slice(&[0xdb, 0x04, 0x10, 0, 0]);
+            response(sequence, method, "", &text)
+        }
         "Test.Garbage" => vec![0xc1; 20],
         _ => good(),
     }

@@ -172,6 +172,13 @@ async fn a_longer_result_than_is_allowed_breaks_the_stream() {
 }
 
 #[tokio::test]
+async fn a_result_may_be_as_long_as_a_list_of_all_keys() {
+    let (server, watched) = (TestServer::start().await, Watched::new(small()));
+    let result = watched.call(server.address, "Test.Huge").await.unwrap();
+    assert!(result.len() > 64 << 20);
+}
+
+#[tokio::test]
 async fn an_error_of_the_server_finishes_its_stream() {
     let (server, watched) = (TestServer::start().await, Watched::new(small()));
     let error = watched.call(server.address, "Test.Fail").await.unwrap_err();
