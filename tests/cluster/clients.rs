@@ -66,6 +66,12 @@ async fn clients_answer_what_servers_have_and_go_on_without_them() {
     one.kill();
     cluster.all_answer("web", &[two.ip]).await;
     answer(&[&two], &[two.ip]).await;
+    // So far it may only be doubted, and its failure would then be recorded after its return.
+    within(async || {
+        let critical = two.get("/v1/health/state/critical").await;
+        critical.is_ok_and(|checks| checks[0]["CheckID"] == "serfHealth")
+    })
+    .await;
     // It comes back with what it had, and what it knew of it.
     one.start();
     cluster.all_answer("web", &both).await;
