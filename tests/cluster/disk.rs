@@ -280,12 +280,14 @@ async fn a_server_on_its_own_refuses_writes_while_its_disk_is_full() {
 /// after the repair that it names. Whether it came back by itself.
 async fn comes_back(cluster: &mut TestCluster, place: usize) -> bool {
     let server = &mut cluster.servers[place];
-    let before = server.log().len();
+    // `Server::leader` panics if the server has ended, which it may at any moment here.
+    let (before, http) = (server.log().len(), server.http());
     server.start();
     let mut refused = false;
     within(async || {
         refused = server.has_ended();
-        refused || !server.leader().await.is_empty()
+        let leader = http.get::<String>("/v1/status/leader");
+        refused || leader.await.is_ok_and(|address| !address.is_empty())
     })
     .await;
     if refused {

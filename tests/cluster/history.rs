@@ -207,6 +207,8 @@ async fn run(
         }
         // What is under way ends while all is well again.
         cluster.elects().await;
+        // On a busy machine the faults can leave too little time for two clients to meet.
+        within(async || locks.has_seen_contention()).await;
         running.set(false);
     };
     let watchers = Watchers::default();

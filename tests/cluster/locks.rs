@@ -207,6 +207,18 @@ impl Locks {
         }
     }
 
+    /// Whether an attempt to get a lock has succeeded, and another one has been refused.
+    pub(super) fn has_seen_contention(&self) -> bool {
+        [Answer::Done, Answer::Refused].into_iter().all(|wanted| {
+            let is_it = |call: &Call| {
+                matches!(call.request, Request::Acquire(..))
+                    && call.answer.is_some_and(|(answer, _)| answer == wanted)
+            };
+            let rounds = self.0.borrow();
+            rounds.iter().any(|it| it.borrow().calls.iter().any(is_it))
+        })
+    }
+
     /// Reads each key once more, and demands that every history has an order.
     pub(super) async fn assert_linearizable(self, http: &HttpClient) {
         let mut counts = std::collections::BTreeMap::<String, usize>::new();
