@@ -375,13 +375,18 @@ fn a_node_that_leaves_has_left_for_everybody() {
 }
 
 #[test]
-fn a_node_alone_leaves_within_the_time_that_the_leave_gets_around() {
+fn a_leave_waits_to_get_around_unless_the_node_is_alone() {
     let mut network = Network::new();
     network.start(1);
     network.give(1, Input::Leave).unwrap();
+    network.pass(Duration::from_millis(1));
+    assert!(network.nodes[&address(1)].has_left());
+
+    let mut network = Network::of(2);
+    network.give(1, Input::Leave).unwrap();
     network.pass(Duration::from_millis(2_999));
     assert!(!network.nodes[&address(1)].has_left());
-    network.pass(Duration::from_millis(1));
+    network.pass(Duration::from_secs(15));
     assert!(network.nodes[&address(1)].has_left());
 }
 
