@@ -74,7 +74,7 @@ const OPEN: [&str; 13] = [
 ];
 
 /// Where each framework may be named: modules, or paths below one.
-const HOMES: [(&str, &[&str]); 27] = [
+const HOMES: [(&str, &[&str]); 26] = [
     ("aes_gcm", &["gossip"]),
     ("anyhow", &["cli", "main"]),
     ("axum", &["http"]),
@@ -83,7 +83,6 @@ const HOMES: [(&str, &[&str]); 27] = [
     ("dashmap", &["store"]),
     ("h2", &["health"]),
     ("hickory_proto", &["dns", "client"]),
-    ("hickory_resolver", &["dns"]),
     ("hickory_server", &["dns"]),
     ("hyper", &["health", "http", "client"]),
     ("hyper_util", &["health", "http", "client"]),
