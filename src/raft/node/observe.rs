@@ -220,6 +220,9 @@ impl Observer {
     fn tell(&mut self, mut status: Status) {
         status.leader_lost = self.loss.update(&status, clock::now());
         self.core.status.send_if_modified(|told| {
+            // Leaders and followers measure contact differently. One that has just changed its role
+            // has no measure yet, but its state is no older than before.
+            status.heard = status.heard.max(told.heard);
             if status.leader != told.leader {
                 self.log_leader(&status);
             }

@@ -158,3 +158,37 @@ async fn who_was_away_for_longer_than_the_log_is_kept_gets_a_snapshot() {
     assert_eq!(cluster.network.snapshots(), 1);
     cluster.stop().await;
 }
+
+#[tokio::test]
+async fn an_election_takes_no_contact_back() {
+    let mut cluster = Cluster::start(3).await;
+    let old = cluster.leader().await.id();
+    cluster.leader().await.write().await;
+    cluster.converge().await;
+    let watches = cluster.servers.iter().map(|server| {
+        let mut changes = server.raft.status_changed();
+        async move {
+            let mut before = changes.borrow_and_update().heard;
+            while changes.changed().await.is_ok() {
+                let heard = changes.borrow_and_update().heard;
+                assert!(heard >= before, "{heard:?} after {before:?}");
+                before = heard;
+            }
+        }
+    });
+    let election = async {
+        cluster.network.isolate(old);
+        let is_new = |it: &TestServer| it.id() != old && it.status().leads();
+        eventually("another one leads", async || {
+            cluster.servers.iter().any(is_new)
+        })
+        .await;
+        cluster.network.heal();
+        cluster.converge().await;
+    };
+    tokio::select! {
+        _ = futures_util::future::join_all(watches) => panic!("Raft has stopped"),
+        () = election => {}
+    }
+    cluster.stop().await;
+}
