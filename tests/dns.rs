@@ -243,6 +243,17 @@ mod rfc8020 {
         assert!(is_nxdomain(&client.ask("web.consul A").await));
         client.stop().await;
     }
+
+    #[tokio::test]
+    async fn a_search_list_goes_on_at_a_client_agent_that_never_listed_the_datacenters() {
+        let server = TestAgent::settled().await;
+        let config = json!({"server": false, "retry_join": [server.lan()]}).to_string();
+        let client = TestAgent::try_named("c1", &config).await.unwrap();
+        eventually(async || !client.ask("n1.node.consul A").await.data().is_empty()).await;
+        server.stop().await;
+        assert!(is_nxdomain(&client.ask("web.consul A").await));
+        client.stop().await;
+    }
 }
 
 #[tokio::test]

@@ -135,8 +135,6 @@ pub struct UpstreamFacts {
     pub(super) query: Option<QueryInstances>,
     /// Whether the servers have just listed the datacenters.
     pub(super) has_datacenters: bool,
-    /// Whether they were asked for that list, and did not answer.
-    pub(super) listing_failed: bool,
     /// The replies of other datacenters.
     foreign: Vec<(Datacenter, Self)>,
     /// Whether this datacenter has failed to answer.
@@ -239,7 +237,6 @@ impl Upstream {
                     known.has_datacenters = true;
                 }
                 Err(LookupMiss::Datacenters) => {
-                    known.listing_failed = true;
                     return attempt(&known).ok().flatten().ok_or(Code::NotReady);
                 }
                 Err(LookupMiss::Foreign(name)) => known.ask(datacenters, name, far).await,

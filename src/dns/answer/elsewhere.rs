@@ -40,10 +40,10 @@ impl Exchange<'_> {
         let site = match sites.find(label, self.settings, needs_views && self.known.is_some()) {
             Lookup::Site(site) => Some(site),
             Lookup::Unfollowed => None,
-            // `web.consul` is most likely a step of a search list. SERVFAIL would end the search, so
-            // the last known list decides while no server answers.
-            Lookup::Unknown
-                if subject == Subject::Empty && self.known.is_some_and(|it| it.listing_failed) =>
+            // `web.consul` is most likely a step of a search list. SERVFAIL would end the search, and a
+            // timeout delay it, so the last known list decides while no server answers.
+            Lookup::Unknown | Lookup::Unlisted
+                if subject == Subject::Empty && tools.datacenters.listing_failed() =>
             {
                 return self.answer_here(tools, buffer, zone, Subject::Missing);
             }

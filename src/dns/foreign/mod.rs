@@ -50,6 +50,8 @@ struct Shared {
     link: OnceLock<Link>,
     /// When a client agent last asked its servers for the list; held while it does.
     listed_at: tokio::sync::Mutex<Option<Instant>>,
+    /// Whether they did not answer the last time.
+    listing_failed: AtomicBool,
     #[default(Semaphore::new(WAITING_MAX))]
     places: Semaphore,
     /// Tells `upkeep` that there may be work.
@@ -197,7 +199,17 @@ impl Datacenters {
             }
             Some(())
         };
-        matches!(timeout_at(limit, refreshed).await, Ok(Some(())))
+        let is_listed = matches!(timeout_at(limit, refreshed).await, Ok(Some(())));
+        self.0.listing_failed.store(!is_listed, Ordering::Relaxed);
+        if !is_listed {
+            self.0.woken.notify_one();
+        }
+        is_listed
+    }
+
+    /// Whether the last [`Datacenters::refresh`] failed. `upkeep` then repeats it until it succeeds.
+    pub(super) fn listing_failed(&self) -> bool {
+        self.0.listing_failed.load(Ordering::Relaxed) && self.is_partial()
     }
 
     /// Finds out whether a name exists in a datacenter, as [`Views::want`] does; `None` if that fails.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, future, stream};
 use itertools::Itertools as _;
 
-use super::{Datacenters, Followed};
+use super::{Datacenters, Followed, LIST_TIME};
 use crate::api::ViewKey;
 use crate::clock;
 use crate::store::catalog::Catalog;
@@ -35,7 +35,7 @@ pub(super) async fn run(datacenters: Datacenters) {
         let is_used = list.followed().next().is_some() || !failovers.is_empty();
         let has_work = if datacenters.is_partial() {
             // A client agent may hold a service before it learns that the name fails over.
-            is_used || link.catalog.catalog().service_count() > 1
+            is_used || datacenters.listing_failed() || link.catalog.catalog().service_count() > 1
         } else {
             list.known.iter().flatten().next().is_some()
         };
@@ -44,7 +44,9 @@ pub(super) async fn run(datacenters: Datacenters) {
             continue;
         }
         let limit = clock::now() + ROUND;
-        if datacenters.is_partial() && is_used {
+        if datacenters.listing_failed() {
+            datacenters.refresh(LIST_TIME, limit).await;
+        } else if datacenters.is_partial() && is_used {
             datacenters.refresh(LIST_INTERVAL, limit).await;
         }
         let prepare = async |(datacenter, services): (Datacenter, Vec<ServiceName>)| {
