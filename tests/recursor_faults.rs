@@ -9,15 +9,18 @@ use std::time::Duration;
 use herald::client::dns::{Answer, Question, ask, ask_pipelined};
 use herald::client::{Transport, dig};
 use herald_testkit::Directory;
-use hickory_proto::op::{Message, OpCode, ResponseCode};
+use hickory_proto::op::{Edns, Message, OpCode, ResponseCode};
+use hickory_proto::rr::Record;
 use hickory_proto::rr::rdata::opt::EdnsOption;
 use serde_json::{Value, json};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 
 use crate::support::agent::{LIMIT, TestAgent};
 use crate::support::cluster::{TestCluster, within};
 use crate::support::loopback;
-use crate::support::recursor::{DAY, addresses, asks, delayed, denial, empty, scripted};
+use crate::support::recursor::{
+    DAY, addresses, asks, delayed, denial, empty, query, receive, scripted, send,
+};
 
 const INSIDE: [&str; 1] = ["10.0.0.1"];
 
@@ -134,7 +137,7 @@ async fn old_recursors_are_understood() {
             None => answer,
         }
     }
-    let quirks: [(&str, Quirk); 7] = [
+    let quirks: [(&str, Quirk); 8] = [
         ("FORMERR to EDNS", |query, it| {
             Some(rejecting(query, it, ResponseCode::FormErr))
         }),
@@ -143,6 +146,10 @@ async fn old_recursors_are_understood() {
         }),
         ("SERVFAIL to EDNS", |query, it| {
             Some(rejecting(query, it, ResponseCode::ServFail))
+        }),
+        ("two OPT records", |_, mut it| {
+            it.additionals.extend(it.edns.as_ref().map(Record::from));
+            Some(it)
         }),
         ("drops EDNS", |query, it| query.edns.is_none().then_some(it)),
         ("drops AD", |query, it| {
@@ -173,27 +180,40 @@ async fn a_client_over_tcp_reaches_a_recursor_that_has_only_tcp() {
     let listener = tokio::net::TcpListener::bind((loopback(1), 0))
         .await
         .unwrap();
-    let agent = using(&[listener.local_addr().unwrap()], json!({})).await;
+    let agent = using(&[listener.local_addr().unwrap(), public().await], json!({})).await;
     herald::task::Tasks::new().spawn(async move {
-        let (mut stream, _) = listener.accept().await.unwrap();
-        let mut query = vec![0; stream.read_u16().await.unwrap().into()];
-        stream.read_exact(&mut query).await.unwrap();
-        let response = addresses(&Message::from_vec(&query).unwrap(), &INSIDE)
-            .to_vec()
-            .unwrap();
-        stream
-            .write_u16(response.len().try_into().unwrap())
-            .await
-            .unwrap();
-        stream.write_all(&response).await.unwrap();
+        loop {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            // The agent drops one of two probes once the other is answered.
+            if let Ok(query) = receive(&mut stream).await {
+                drop(send(&mut stream, &addresses(&query, &INSIDE)).await);
+            }
+        }
     });
-    assert_eq!(
-        agent
-            .ask_as(Transport::Tcp, plain("db.example A"))
-            .await
-            .data(),
-        INSIDE
-    );
+    let is_inside =
+        async |question| agent.ask_as(Transport::Tcp, plain(question)).await.data() == INSIDE;
+    assert!(is_inside("db.example A").await);
+    // A client over UDP finds it silent, which must not last.
+    agent.ask("udp.example A").await;
+    within(async || is_inside("later.example A").await).await;
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn an_error_does_not_make_a_validating_client_go_without_signatures() {
+    let recursor = scripted(|query| {
+        Some(match query.edns {
+            Some(_) => Message::error_msg(query.id, OpCode::Query, ResponseCode::ServFail),
+            None => addresses(query, &INSIDE),
+        })
+    });
+    let agent = using(&[recursor.await], json!({})).await;
+    let mut validating = query("db.example.");
+    validating.edns.insert(Edns::new()).set_dnssec_ok(true);
+    let mut stream = TcpStream::connect(agent.dns()).await.unwrap();
+    send(&mut stream, &validating).await.unwrap();
+    let answer = receive(&mut stream).await.unwrap();
+    assert_eq!(answer.response_code, ResponseCode::ServFail);
     agent.stop().await;
 }
 

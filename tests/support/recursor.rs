@@ -1,14 +1,16 @@
 //! A recursor whose responses a test scripts.
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use herald::task::Tasks;
-use hickory_proto::op::{Edns, Message, OpCode, ResponseCode};
+use hickory_proto::op::{Edns, Message, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::SOA;
-use hickory_proto::rr::{Name, RData, Record};
-use tokio::net::UdpSocket;
+use hickory_proto::rr::{Name, RData, Record, RecordType};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpStream, UdpSocket};
 
 /// The TTL of all scripted records, in seconds.
 pub(crate) const DAY: u32 = 86_400;
@@ -78,4 +80,26 @@ pub(crate) fn denial(query: &Message) -> Message {
 /// Whether the name of `query` begins with `prefix`.
 pub(crate) fn asks(query: &Message, prefix: &str) -> bool {
     query.queries[0].name.to_ascii().starts_with(prefix)
+}
+
+/// Makes a recursive query for the IPv4 addresses of `name`.
+pub(crate) fn query(name: &str) -> Message {
+    let mut query = Message::query();
+    query.metadata.recursion_desired = true;
+    query.add_query(Query::query(name.parse().unwrap(), RecordType::A));
+    query
+}
+
+/// Sends a message over TCP.
+pub(crate) async fn send(stream: &mut TcpStream, message: &Message) -> io::Result<()> {
+    let bytes = message.to_vec().unwrap();
+    stream.write_u16(bytes.len().try_into().unwrap()).await?;
+    stream.write_all(&bytes).await
+}
+
+/// Receives a message over TCP.
+pub(crate) async fn receive(stream: &mut TcpStream) -> io::Result<Message> {
+    let mut bytes = vec![0; stream.read_u16().await?.into()];
+    stream.read_exact(&mut bytes).await?;
+    Ok(Message::from_vec(&bytes).unwrap())
 }

@@ -89,7 +89,7 @@ impl Request {
         query.to_vec().map_err(io::Error::other)
     }
 
-    /// Whether `response` repeats this question. Old servers leave it out of an error.
+    /// Whether `response` repeats this question. Some old servers leave it out, and Consul accepts that.
     fn matches(&self, response: &Message) -> bool {
         response.queries.iter().all(|it| *it == self.question)
     }
@@ -111,17 +111,28 @@ pub(super) async fn ask(
         interval: limit / SENDS,
         deadline: clock::now() + limit,
     };
-    let first = exchange.run(request).await?;
-    // RFC 6891 §7 asks for FORMERR, but servers without EDNS also send other errors.
-    let rejects_edns = match first.response_code {
-        ResponseCode::FormErr | ResponseCode::NotImp => true,
-        _ => first.edns.is_none() && !response::is_conclusive(&first),
+    let first = exchange.run(request).await;
+    let rejects_edns = match &first {
+        Ok(it)
+            if matches!(
+                it.response_code,
+                ResponseCode::FormErr | ResponseCode::NotImp
+            ) =>
+        {
+            true
+        }
+        // An unsigned answer would be cached, so a passing error must not cost a validating client
+        // its signatures.
+        _ if request.dnssec_ok => false,
+        // RFC 6891 §7 asks for FORMERR, but servers without EDNS also send other errors, or garbage.
+        Ok(it) => it.edns.is_none() && !response::is_conclusive(it),
+        Err(error) => error.kind() == io::ErrorKind::InvalidData,
     };
     if request.has_edns && rejects_edns {
         let plain = Request::plain(request.question.clone());
-        return Ok(exchange.run(&plain).await.unwrap_or(first));
+        return exchange.run(&plain).await.or(first);
     }
-    Ok(first)
+    first
 }
 
 struct Exchange {

@@ -135,7 +135,8 @@ async fn probe(server: Weak<Server>, since: Instant, question: Query) {
         let next = clock::now() + PROBE_INTERVAL;
         let mut probes = Vec::new();
         for request in &requests {
-            let asked = exchange::ask(server.address, request, Transport::Udp, server.timeout);
+            // As for a client over TCP, which tries both transports: some recursors have only one.
+            let asked = exchange::ask(server.address, request, Transport::Tcp, server.timeout);
             probes.push(asked.boxed());
         }
         if select_ok(probes).await.is_ok() {
