@@ -12,10 +12,13 @@ use hickory_proto::rr::rdata::CNAME;
 use hickory_proto::rr::{RData, Record};
 use itertools::Itertools as _;
 use serde_json::{Value, json};
+use tokio::net::TcpStream;
 
 use crate::support::agent::TestAgent;
 use crate::support::http::{get, request};
-use crate::support::recursor::{DAY, addresses, asks, delayed, denial, scripted};
+use crate::support::recursor::{
+    DAY, addresses, asks, delayed, denial, query, receive, scripted, send,
+};
 
 const ZONE: &str = "$TTL 60\n@ SOA ns host 1 1 1 1 30\n@ NS ns\nwww A 192.0.2.80\n\
     svc CNAME web.service.consul.\nout CNAME www.example.\nquery CNAME web.query.consul.\n\
@@ -225,4 +228,16 @@ async fn an_alias_whose_target_is_not_answered_is_servfail() {
         assert_eq!(alias.code(), ResponseCode::NoError);
         agent.stop().await;
     }
+}
+
+#[tokio::test]
+async fn a_static_alias_that_waits_lets_later_queries_over_tcp_pass() {
+    let agent = with_recursors(&[scripted(|_| None).await], "60s").await;
+    let mut stream = TcpStream::connect(agent.dns()).await.unwrap();
+    for name in ["out.corp.", "web.service.consul."] {
+        send(&mut stream, &query(name)).await.unwrap();
+    }
+    let first = receive(&mut stream).await.unwrap();
+    assert_eq!(first.queries[0].name.to_ascii(), "web.service.consul.");
+    agent.stop().await;
 }

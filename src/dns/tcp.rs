@@ -40,6 +40,9 @@ const FLUSH_OCTETS: usize = 16 * 1024;
 /// Octets read at a time; most queries fit many times over.
 const READ_OCTETS: usize = 2 * 1024;
 
+/// Longest time for which a query holds up those behind it. A static alias may wait for a recursor.
+const IN_ORDER_WAIT: Duration = Duration::from_millis(250);
+
 /// How long accepting rests after an error: descriptors are short, and others shall free some.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -70,7 +73,7 @@ enum Next {
     /// The message was no query.
     Nothing,
     Answered,
-    /// The slow path answers, before the next query is looked at.
+    /// The slow path answers, before the next query is looked at unless that takes [`IN_ORDER_WAIT`].
     Wait(oneshot::Receiver<Vec<u8>>),
     /// The slow path answers, and later queries may pass.
     Defer(oneshot::Receiver<Vec<u8>>),
@@ -293,12 +296,19 @@ impl<H: Handler> Connection<H> {
             Next::Nothing => return Ok(false),
             Next::Transfer(query) => self.transfer(&query, &received, start).await?,
             Next::Answered => {}
-            Next::Wait(answer) => self.push(answer.await.ok().as_deref(), start),
-            Next::Defer(answer) => self
-                .pending
-                .push(answer.map(move |it| (it.ok(), start)).boxed()),
+            Next::Wait(mut answer) => match timeout(IN_ORDER_WAIT, &mut answer).await {
+                Ok(answer) => self.push(answer.ok().as_deref(), start),
+                Err(_) => self.defer(answer, start),
+            },
+            Next::Defer(answer) => self.defer(answer, start),
         }
         Ok(true)
+    }
+
+    /// Has an answer sent whenever it arrives (RFC 7766 §7).
+    fn defer(&mut self, answer: oneshot::Receiver<Vec<u8>>, start: Instant) {
+        self.pending
+            .push(answer.map(move |it| (it.ok(), start)).boxed());
     }
 
     /// Sends the messages of a zone transfer as the peer takes them. They count as one answer.
