@@ -12,6 +12,7 @@
 
 mod excerpt;
 mod picture;
+mod retries;
 mod servers;
 #[cfg(test)]
 mod tests;
@@ -24,6 +25,7 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 
 pub use self::excerpt::Excerpt;
+use self::retries::Retries;
 use self::servers::Reach;
 pub use self::servers::Servers;
 use super::error::is_lost_hop;
@@ -203,18 +205,18 @@ impl Remote {
             header.shared.has_crossed = self.servers.reach == Reach::Wan;
             Cow::Owned(with_header(request, &header).expect("requests of reads are shallow maps"))
         };
-        let (mut others, mut patience) = (self.servers.len(), limit);
+        let (mut retries, mut patience) = (Retries::default(), limit);
+        let servers = self.servers.len();
         loop {
             if context.consistency != Consistency::Stale {
                 self.servers.calls.ensure_reachable().await?;
             }
-            let asked = self.servers.rotation.first();
+            let (asked, sent) = (self.servers.rotation.first(), clock::now());
             match caller.call_anew(method, &request, deadline).await {
                 Err(CallerError::Call(CallError::Broken(error)))
-                    if others > 0 && clock::now() < deadline =>
+                    if retries.allow(servers, sent, clock::now()) && clock::now() < deadline =>
                 {
                     tracing::debug!("{method} is asked again: {error}");
-                    others -= 1;
                 }
                 Err(CallerError::Call(CallError::Remote(text)))
                     if self.servers.reach == Reach::Wan
