@@ -50,6 +50,11 @@ async fn a_full_catalog_refuses_updates_that_grow_it_but_no_change_of_status() {
         json!([stored["Status"], stored["Output"]]),
         json!(["critical", "xxxx"])
     );
+
+    let maintenance = json!({"CheckID": "_node_maintenance", "Name": "m", "Notes": long});
+    assert_eq!(register(json!({"Check": maintenance})).await, 200);
+    let stored = get(agent.http_address(), "/v1/health/node/x").await.json()[0].take();
+    assert_eq!(stored["Notes"], long[..256]);
     agent.stop().await;
 }
 
@@ -97,6 +102,13 @@ async fn responses_that_nobody_reads_take_bounded_memory() {
         (503, Some("1"))
     );
     assert_eq!(get(parts.address, "/v1/kv/?keys").await.status, 200);
+    for (verb, outcome) in [("get", "has succeeded"), ("delete", "was applied")] {
+        let operations =
+            json!([{"KV": {"Verb": "get", "Key": "0"}}, {"KV": {"Verb": verb, "Key": "1"}}]);
+        let refused = put(parts.address, "/v1/txn", &operations.to_string()).await;
+        assert_eq!(refused.status, 500);
+        assert!(refused.text().contains(outcome), "{}", refused.text());
+    }
 
     drop(idle);
     eventually(async || get(parts.address, "/v1/kv/0?raw").await.status == 200).await;

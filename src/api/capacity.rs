@@ -14,6 +14,11 @@ use crate::store::txn::Step;
 use crate::store::{self, Reader, State, session};
 use crate::types::{Check, NODE_MAINTENANCE, maintained_service};
 
+/// Size up to which a maintenance check enters a full catalog. Each node or service has at most two.
+const MAINTENANCE_BYTES: u64 = 2048;
+/// What is kept of the reason of a larger one.
+const REASON_BYTES: usize = 256;
+
 /// A part of the state has no room for a new entry. Nothing changed; the same write succeeds once others
 /// have gone, or the limit is higher. Begins with the text by which client agents know a refusal.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -142,8 +147,9 @@ impl Capacity {
         }
         // An update takes the place of what is there, so only its growth counts.
         let admit_growth = |registrations: &[&mut Registration]| {
-            let growth =
-                |it: &&mut Registration| host_of(catalog, it).map_or(0, |host| host.growth(it));
+            let growth = |it: &&mut Registration| {
+                host_of(catalog, it).map_or(0, |host| host.growth(it, MAINTENANCE_BYTES))
+            };
             match registrations.iter().map(growth).sum::<u64>() {
                 0 => Ok(None),
                 bytes => self
@@ -235,23 +241,28 @@ fn host_of<'a>(catalog: &'a Catalog, registration: &Registration) -> Option<&'a 
 }
 
 /// Replaces each check that changes its status by the stored one with that status, and with as much of
-/// the new output as the old one had.
+/// the new output as the old one had. Cuts the reason of a new maintenance.
 fn reduce_to_status(catalog: &Catalog, registration: &mut Registration) {
     let host = host_of(catalog, registration);
     for check in &mut registration.checks {
-        if let Some(stored) = host.and_then(|host| host.check(&check.id))
-            && stored.check.status != check.status
-        {
-            let fits = |end: &usize| check.output.is_char_boundary(*end);
-            let end = (0..=stored.check.output.len()).rfind(fits).unwrap_or(0);
-            *check = Check {
-                status: check.status,
-                output: check.output[..end].into(),
-                service_id: check.service_id.clone(),
-                ..stored.check.clone()
-            };
+        match host.and_then(|host| host.check(&check.id)) {
+            Some(stored) if stored.check.status != check.status => {
+                *check = Check {
+                    status: check.status,
+                    output: prefix(&check.output, stored.check.output.len()).into(),
+                    service_id: check.service_id.clone(),
+                    ..stored.check.clone()
+                };
+            }
+            Some(_) => {}
+            None => check.notes = prefix(&check.notes, REASON_BYTES).into(),
         }
     }
+}
+
+fn prefix(text: &str, max_bytes: usize) -> &str {
+    let end = (0..=max_bytes).rfind(|end| text.is_char_boundary(*end));
+    &text[..end.unwrap_or(0)]
 }
 
 /// Names the first node, service or check that `state` does not have; `None` if all are updates.

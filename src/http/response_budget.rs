@@ -20,6 +20,11 @@ pub(super) struct ResponseBudget {
     max_client_bytes: usize,
 }
 
+/// Marks a response that counts although its request is no GET, and makes the error that replaces it
+/// from the reason. That error must say whether anything was written.
+#[derive(Clone)]
+pub(super) struct OverBudget(pub(super) fn(&str) -> ApiError);
+
 /// A body that returns its memory to the budget when hyper has written its last byte.
 struct Reserved {
     bytes: Bytes,
@@ -45,7 +50,7 @@ impl ResponseBudget {
     /// Counts `response` until it is sent. One that is longer than the share of an address takes all of it.
     ///
     /// # Errors
-    /// 503: the budget is used up. Safe to retry.
+    /// 503: the budget is used up. Safe to retry. Or the error of [`OverBudget`].
     pub(super) async fn reserve(
         &self,
         response: Response,
@@ -62,8 +67,15 @@ impl ResponseBudget {
             .of(client)
             .try_hold(length.min(self.max_client_bytes));
         let reservation = reservation.ok_or_else(|| {
-            let text = "too many large responses wait to be read, try again";
-            ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text).retry()
+            let reason = "too many large responses wait to be read";
+            match response.extensions().get::<OverBudget>() {
+                Some(OverBudget(error)) => error(reason),
+                None => ApiError::new(
+                    StatusCode::SERVICE_UNAVAILABLE,
+                    format!("{reason}, try again"),
+                )
+                .retry(),
+            }
         })?;
         let (parts, body) = response.into_parts();
         let collected = body.collect().await;

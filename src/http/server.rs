@@ -23,7 +23,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt;
 
-use super::response_budget::ResponseBudget;
+use super::response_budget::{OverBudget, ResponseBudget};
 use crate::activation::Sockets;
 use crate::clients::{self, Clients, Full};
 use crate::log::OncePerAddress;
@@ -276,7 +276,7 @@ async fn answer(
         response
     };
     // A write has happened by now, and must not look as if it had failed.
-    if is_read {
+    if is_read || response.extensions().get::<OverBudget>().is_some() {
         let reserved = server.responses.reserve(response, client.ip()).await;
         response = reserved.unwrap_or_else(|error| {
             server.counts.limit_hit(Limit::ResponseMemory);

@@ -10,6 +10,7 @@ use serde::Serialize;
 use super::Shared;
 use super::error::ApiError;
 use super::extract::{ApiBody, Octets, read_body};
+use super::response_budget::OverBudget;
 use super::routes::Routes;
 use super::{json, reply};
 use crate::api::methods::kv::validate_size;
@@ -129,6 +130,12 @@ fn respond(reply: &Encoded, writes: bool) -> Result<Response, ApiError> {
     }
     if reply.errors.is_some_and(|errors| !errors.is_empty()) {
         *response.status_mut() = StatusCode::CONFLICT;
+    } else {
+        response.extensions_mut().insert(if writes {
+            OverBudget(|reason| without_results(true, reason).into())
+        } else {
+            OverBudget(|reason| without_results(false, reason).into())
+        });
     }
     Ok(response)
 }

@@ -103,20 +103,21 @@ impl NodeEntry {
         }
     }
 
-    /// Bytes by which the entries of `registration` exceed those that they replace here. New checks do not count.
-    pub fn growth(&self, registration: &Registration) -> u64 {
+    /// Bytes by which the entries of `registration` exceed those that they replace here. A new check counts
+    /// only beyond `free_bytes`.
+    pub fn growth(&self, registration: &Registration, free_bytes: u64) -> u64 {
         let node = (!registration.skip_node_update)
             .then(|| (size::of_node(&self.node), size::of_node(&registration.node)));
         let service = registration.service.iter().filter_map(|new| {
             let old = &self.instance(&new.id)?.service;
             Some((size::of_only_instance(old), size::of_only_instance(new)))
         });
-        let checks = registration.checks.iter();
-        let checks = checks.filter_map(|new| {
-            Some((
-                size::of_check(&self.check(&new.id)?.check),
-                size::of_check(new),
-            ))
+        let checks = registration.checks.iter().map(|new| {
+            let (old, new) = (self.check(&new.id), size::of_check(new));
+            (
+                old.map_or(new.min(free_bytes), |it| size::of_check(&it.check)),
+                new,
+            )
         });
         let sizes = node.into_iter().chain(service).chain(checks);
         let (old, new) = sizes.fold((0, 0), |sums, (old, new)| (sums.0 + old, sums.1 + new));
