@@ -6,14 +6,15 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use tokio::time::timeout;
 
 use super::config::Config;
 use super::error::MethodError;
-use super::server::ReadMeta;
+use super::server::{AHEAD_WAIT, ReadMeta};
 use super::views::{CachedRead, ViewKey, Views, WantError};
 use super::wire::{QueryMeta, decode};
 use crate::rpc::BoxFuture;
-use crate::types::{Datacenter, RequestContext};
+use crate::types::{Datacenter, Index, RequestContext};
 
 type FindViews = Box<dyn Fn(Datacenter) -> BoxFuture<'static, Option<Views>> + Send + Sync>;
 
@@ -50,17 +51,28 @@ impl Caches {
             is_polled,
         });
         let is_hit = views.responses.subscribe(&read).is_some();
+        let seen = context.index.filter(|index| *index > Index::ZERO);
+        // An evicted blocking query returns and is sent again. If it evicted another one, they would never rest.
+        if !is_hit && seen.is_some() && !views.responses.has_room() {
+            return Ok(None);
+        }
         if let Err(WantError::Read(error)) = views.want(ViewKey::Read(Arc::clone(&read))).await {
             return Err(error);
         }
         let Some(mut versions) = views.responses.subscribe(&read) else {
             return Ok(None);
         };
-        if let Some(seen) = context.index {
-            // A lower index means that the servers count anew, which the caller must learn too.
-            let first = versions.borrow().index;
-            let changed = versions.wait_for(|it| it.index > seen || it.index < first);
-            drop(tokio::time::timeout(config.jittered_wait(context), changed).await);
+        if let Some(seen) = seen {
+            let change = async {
+                // The view may lag. If it stays behind, the servers count anew, which the caller must learn.
+                if timeout(AHEAD_WAIT, versions.wait_for(|it| it.index >= seen))
+                    .await
+                    .is_ok()
+                {
+                    drop(versions.wait_for(|it| it.index != seen).await);
+                }
+            };
+            drop(timeout(config.jittered_wait(context), change).await);
         }
         let response = versions.borrow().clone();
         let meta = ReadMeta {

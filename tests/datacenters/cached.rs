@@ -1,5 +1,7 @@
 //! `?cached`: an agent goes on answering when the servers that it asked are gone.
 
+use std::time::Duration;
+
 use herald::client::http::Method;
 
 use super::*;
@@ -74,4 +76,20 @@ async fn cached_reads_follow_changes_and_outlast_the_servers() {
     for path in paths("dc1") {
         assert!(read(&client, &path).await.3.contains("web"), "{path}");
     }
+}
+
+#[tokio::test]
+async fn a_blocking_query_evicts_nothing_and_does_not_wait_for_an_index_ahead() {
+    let dc1 = datacenter(1, 1, &[]).await;
+    let client = client(&dc1, &[]).await;
+    let path = |number| format!("/v1/health/service/s{number}?cached");
+    let ahead = format!("{}&index=999999", path(0));
+    let answered = tokio::time::timeout(Duration::from_secs(15), read(&client, &ahead));
+    answered.await.expect("it waits only for a second");
+
+    for number in 0..500 {
+        read(&client, &path(number)).await;
+    }
+    read(&client, &format!("{}&index=1&wait=1ms", path(500))).await;
+    assert_eq!(read(&client, &path(500)).await.0, "MISS");
 }

@@ -91,11 +91,23 @@ impl Responses {
 
     /// Whether there are more responses, or more bytes, than there may be.
     pub(super) fn is_full(&self) -> bool {
+        let (count, bytes) = self.size();
+        count > MAX_RESPONSES || bytes > MAX_BYTES
+    }
+
+    /// Whether another response is likely to evict none.
+    pub(in crate::api) fn has_room(&self) -> bool {
+        let (count, bytes) = self.size();
+        count < MAX_RESPONSES && bytes < MAX_BYTES / 2
+    }
+
+    /// Counts the responses and their bytes.
+    fn size(&self) -> (usize, usize) {
         let by_read = &self.lock().by_read;
         let sizes = by_read
             .iter()
             .map(|(read, it)| read.request.len() + it.borrow().body.len());
-        by_read.len() > MAX_RESPONSES || sizes.sum::<usize>() > MAX_BYTES
+        (by_read.len(), sizes.sum())
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
