@@ -37,7 +37,7 @@ impl ServiceMaintenance {
         }
     }
 
-    fn check_name(self) -> &'static str {
+    pub(super) fn check_name(self) -> &'static str {
         match self {
             Self::Manual => "Service Maintenance Mode",
             Self::Drain => "Service Drain",
@@ -121,6 +121,16 @@ impl Core {
         self.mark_check(id);
     }
 
+    /// Whether the check `id` is a drain that holds when `new` is registered in place of `old`.
+    pub(super) fn holds_drain(&self, id: &CheckId, old: Option<&Service>, new: &Service) -> bool {
+        old.is_some_and(|old| old.address == new.address && old.port == new.port)
+            && self.is_held(id)
+    }
+
+    pub(super) fn is_held(&self, id: &CheckId) -> bool {
+        self.timers.contains(&Timer::DrainHold(id.clone()))
+    }
+
     /// Starts the hold anew if the check `id` is a drain.
     pub(super) fn hold_drain(&mut self, now: Instant, id: &CheckId) {
         let hold = self.limits.drain_hold_time;
@@ -128,7 +138,7 @@ impl Core {
             return;
         }
         if self.expiring_drains.remove(id) {
-            // It had already been removed from the disk.
+            // The disk has it as expiring.
             self.keeping.check(id);
         }
         self.timers

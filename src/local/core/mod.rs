@@ -120,13 +120,12 @@ impl Core {
         self.keeping.service(&id);
         let before = self.state.services.insert(id.clone(), Arc::clone(&service));
         lines::registered(before.as_deref(), &service);
-        let is_same_instance =
-            before.is_some_and(|it| it.address == service.address && it.port == service.port);
         for kept in self.state.checks_of(&id) {
-            if is_same_instance && self.timers.contains(&Timer::DrainHold(kept.clone())) {
+            if self.holds_drain(&kept, before.as_deref(), &service) {
                 // A registrar that syncs again looks like a program that has restarted. The first
                 // must not end the drain now, and the second never registers again.
                 self.expiring_drains.insert(kept.clone());
+                self.keeping.check(&kept);
             } else if ends_at_registration(&kept, &checks, replace_checks) {
                 self.remove_check(&kept);
             }

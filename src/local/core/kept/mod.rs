@@ -17,7 +17,11 @@ use crate::types::{CheckId, ServiceId};
 use super::super::definition::{self, CheckDefinition, ServiceDefinition};
 use super::super::error::{RegisterError, UnknownCheck, UnknownService};
 use super::super::kept::{DiskContent, Record, SavedHealth};
-use super::{Core, ends_at_registration};
+use super::{Core, ServiceMaintenance, ends_at_registration};
+
+/// The name under which a drain is stored once it is to end with its hold. Earlier builds can read that,
+/// unlike a new kind of record.
+const EXPIRING_DRAIN: &str = "Expiring Service Drain";
 
 /// Ids of what the disk may have otherwise, and what a start has yet to take up.
 #[derive(Debug, Default)]
@@ -130,7 +134,7 @@ impl Core {
             self.keeping.waiting.insert(id, check);
             return;
         }
-        let definition = CheckDefinition::clone(&check);
+        let mut definition = CheckDefinition::clone(&check);
         if definition.mechanism != Mechanism::Maintenance {
             let checks = BTreeMap::from([(id.clone(), definition.clone())]);
             if let Err(reason) = self.admit_checks(&checks) {
@@ -140,6 +144,14 @@ impl Core {
         }
         // Registrars sync again when an agent has restarted.
         self.hold_drain(now, &id);
+        if definition.mechanism == Mechanism::Maintenance && *definition.name == *EXPIRING_DRAIN {
+            if !self.is_held(&id) {
+                self.keeping.check(&id);
+                return;
+            }
+            definition.name = ServiceMaintenance::Drain.check_name().into();
+            self.expiring_drains.insert(id.clone());
+        }
         self.put_check(now, id, definition, service.flatten().as_ref());
     }
 
@@ -245,12 +257,23 @@ impl Core {
 
     fn check_record(&self, id: &CheckId) -> Record {
         match self.state.check(id) {
-            // After a restart, nothing would end a drain that was about to expire.
-            Some(local) if !self.files.defines_check(id) && !self.expiring_drains.contains(id) => {
+            Some(_) if self.expiring_drains.contains(id) => self.expiring_record(id),
+            Some(local) if !self.files.defines_check(id) => {
                 Record::Check(local.check.id.clone(), Arc::clone(&local.definition))
             }
             _ => Record::NoCheck(id.clone()),
         }
+    }
+
+    fn expiring_record(&self, id: &CheckId) -> Record {
+        let Some(local) = self.state.check(id) else {
+            return Record::NoCheck(id.clone());
+        };
+        let definition = CheckDefinition {
+            name: EXPIRING_DRAIN.into(),
+            ..CheckDefinition::clone(&local.definition)
+        };
+        Record::Check(id.clone(), Arc::new(definition))
     }
 
     fn state_record(&self, id: &CheckId, now: Instant, wall: Duration) -> Record {
@@ -282,7 +305,15 @@ impl Core {
         definition::tag_addresses(&mut service);
         let replaced = self.state.checks_of(&service.id).into_iter();
         let replaced = replaced.filter(|id| ends_at_registration(id, &checks, replace_checks));
-        let mut records: Vec<_> = replaced.map(Record::NoCheck).collect();
+        let before = self.state.service(&service.id).map(AsRef::as_ref);
+        let record = |id| {
+            if self.holds_drain(&id, before, &service) {
+                self.expiring_record(&id)
+            } else {
+                Record::NoCheck(id)
+            }
+        };
+        let mut records: Vec<_> = replaced.map(record).collect();
         records.extend(self.move_records(&self.moves(&checks)?));
         records.push(Record::Service(Arc::new(service)));
         let checks = checks.into_iter();

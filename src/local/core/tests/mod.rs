@@ -306,6 +306,12 @@ fn a_drain_holds_for_its_time_against_the_same_instance() {
     agent.restart();
     agent.register("web", &[]);
     assert!(is_drained(&agent));
+
+    // A restart begins the hold anew, and remembers that the drain ends with it.
+    agent.restart();
+    assert!(is_drained(&agent));
+    agent.pass_time(30);
+    assert!(!is_drained(&agent));
 }
 
 #[test]
