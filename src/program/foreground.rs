@@ -21,12 +21,14 @@ use tokio::time::{sleep, timeout};
 
 use super::group::Group;
 use super::signals::{Signals, has_job_control, is_fatal, suspend};
-use super::terminal::TerminalLoan;
+use super::terminal::{self, TerminalLoan};
 
 /// Time from SIGTERM to SIGKILL.
 const GRACE: Duration = Duration::from_secs(5);
 /// Time between two checks whether a terminated group has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Time between two checks whether a process other than the group's leader waits for the terminal.
+const TERMINAL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The standard input of a program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -138,7 +140,19 @@ impl Foreground {
             if stop.is_some_and(|signal| !self.resume(signal)) {
                 return Outcome::NeedsTerminal;
             }
-            match signals.next().await {
+            // The terminal stops the whole group, but a leader such as `timeout` ignores that.
+            let may_need_terminal = self.loan.is_none() && terminal::open().is_some();
+            let signal = tokio::select! {
+                biased;
+                signal = signals.next() => signal,
+                () = sleep(TERMINAL_INTERVAL), if may_need_terminal => {
+                    if self.group.waits_for_terminal() && !self.resume(SIGTTIN) {
+                        return Outcome::NeedsTerminal;
+                    }
+                    continue;
+                }
+            };
+            match signal {
                 signal if (self.policy.interrupts)(signal) => return Outcome::Interrupted,
                 SIGTSTP if self.may_suspend() => {
                     self.group.signal(SIGTSTP);

@@ -33,6 +33,21 @@ impl Group {
         let _ = killpg(self.0, signal);
     }
 
+    /// Whether the terminal has stopped one of its processes. Only a parent is told of that, so this reads
+    /// `/proc`, and is `false` without it.
+    pub(super) fn waits_for_terminal(self) -> bool {
+        let mut processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
+        processes.any(|process| {
+            let stat = std::fs::read_to_string(process.path().join("stat")).unwrap_or_default();
+            // proc_pid_stat(5): the state and the group are the first and third field behind the name.
+            // The last one has the signal, or 0 where the kernel does not tell it.
+            let fields = stat.rsplit_once(')').map_or("", |(_, fields)| fields);
+            let fields: Vec<_> = fields.split_whitespace().collect();
+            matches!(fields[..], ["T", _, group, .., signal]
+                if group.parse() == Ok(self.0.as_raw()) && signal.parse() != Ok(Signal::SIGSTOP as i32))
+        })
+    }
+
     /// Whether it has a process. One of another user counts, as after `sudo`.
     pub(super) fn exists(self) -> bool {
         killpg(self.0, None) != Err(Errno::ESRCH)

@@ -299,3 +299,15 @@ async fn a_handler_that_asks_at_the_terminal_of_its_agent_fails_at_once() {
     shell.finish().await;
     agent.stop().await;
 }
+
+#[tokio::test]
+async fn a_program_gets_the_terminal_behind_a_wrapper_that_never_stops() {
+    let agent = TestAgent::settled().await;
+    let line = format!("{LOCK} 'exec timeout --foreground 600 sh -c \"$SCRIPT\"'; true");
+    let mut shell = Shell::on_terminal(&agent, &line, PROMPT);
+    shell.expect("asking").await;
+    shell.press("secret\n").await;
+    shell.expect("got secret").await;
+    shell.finish().await;
+    agent.stop().await;
+}
