@@ -78,15 +78,13 @@ fn normalise(
             None => (flag, None),
         };
         let Some(known) = find(command, flag) else {
-            // The value behind a key is data, such as -5 or a PEM block.
-            if takes_value && others.len() == 1 {
-                others.push(argument.clone());
-                continue;
+            match flag {
+                "h" | "help" => return Ok(None),
+                // The value behind a key is data, such as -5 or a PEM block.
+                _ if takes_value && others.len() == 1 => others.push(argument.clone()),
+                _ => return Err(unknown(name, command, flag)),
             }
-            return match flag {
-                "h" | "help" => Ok(None),
-                _ => Err(unknown(name, command, flag)),
-            };
+            continue;
         };
         let value = match (is_boolean(known), value) {
             (true, value) => boolean(flag, value.as_deref())?.to_string(),

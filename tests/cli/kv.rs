@@ -70,6 +70,8 @@ async fn flags_of_put_may_follow_the_key_and_a_value_may_begin_with_a_dash() {
         succeeds(&agent, "get a", &format!("{value}\n")).await;
         assert_eq!(field(&agent, "a", "Flags").await, flags);
     }
+    ask(&agent, "kv put a --help").await;
+    succeeds(&agent, "get a", "-cas\n").await;
     let text = "flag provided but not defined: -flgs, did you mean -flags?";
     fails(&agent, "put a b -flgs 3", text).await;
     agent.stop().await;
