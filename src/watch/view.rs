@@ -46,10 +46,13 @@ impl View {
                 Ok(Some(change)) => return change,
                 Ok(None) => failures = 0,
                 Err(error) => {
-                    // A server without a leader refuses at once and at no cost. Backing off would
-                    // delay the changes that follow a long partition by up to a minute.
-                    let is_leaderless = error.to_string().contains("No cluster leader");
-                    failures = if is_leaderless {
+                    // A server without a leader refuses at once and at no cost, and an agent that stops
+                    // was healthy until then. Backing off would delay changes by up to a minute.
+                    let text = error.to_string();
+                    let is_passing = ["No cluster leader", "agent is stopping"]
+                        .iter()
+                        .any(|it| text.contains(it));
+                    failures = if is_passing {
                         1
                     } else {
                         failures.saturating_add(1)
