@@ -6,7 +6,7 @@ use super::{Exit, flags, print};
 use crate::config::{Config, Flags, Format};
 
 /// Checks that an agent would start from these configuration files and directories. Files with only
-/// services, checks and watches can be checked without the agent's other files.
+/// services, checks and watches can be checked without the agent's other files, but a check needs its service.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     /// Say nothing if all is well.
