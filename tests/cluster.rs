@@ -43,6 +43,10 @@ fn pool(name: &str, last: u8, keyring: Option<&Keyring>) -> gossip::Node {
     setup.config.bind = SocketAddr::from(([127, 0, 77, last], 0));
     setup.config.own.address = setup.config.bind;
     setup.config.keyring = keyring.cloned();
+    if keyring.is_some() {
+        // Key operations time out after 16 intervals, and a busy machine can stall for longer than 320 ms.
+        setup.config.swim.gossip_interval = std::time::Duration::from_millis(200);
+    }
     setup.start()
 }
 
