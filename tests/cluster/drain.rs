@@ -57,7 +57,7 @@ async fn a_server_that_lags_is_named_and_catches_up() {
 #[tokio::test]
 async fn a_drain_and_its_end_by_a_registration_survive_a_crash_of_the_agent() {
     let cluster = TestCluster::patient().await;
-    let mut client = cluster.client_with("c1", 11, &[PATIENT]);
+    let mut client = cluster.client_with("c1", 11, &[PATIENT, r#"-hcl=drain_hold_time = "0s""#]);
     register(&client).await;
     cluster.all_answer("web", &[client.ip]).await;
     assert_eq!(drain(&client, &["-wait=30s"]).await.code, 0);
