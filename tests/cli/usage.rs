@@ -164,7 +164,7 @@ Usage: herald validate [options] [FILES...]
 
   Checks that an agent would start from these configuration files and
   directories. Files with only services, checks and watches can be checked
-  without the agent's other files
+  without the agent's other files, but a check needs its service
 
   -config-format=<language>
      Language of all files, whatever their names: hcl or json
