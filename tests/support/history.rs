@@ -363,14 +363,21 @@ pub(crate) async fn client(
     }
 }
 
+/// Counts the operations that have ended so far.
+pub(crate) fn count(keys: &[Keys]) -> Counts {
+    let mut counts = Counts::default();
+    for (_, history) in keys.iter().flat_map(Keys::all) {
+        history.count(&mut counts);
+    }
+    counts
+}
+
 /// Checks all keys, with the leased reads and without.
 ///
 /// # Panics
 /// A history has no order, or none was found in time. The text says which reads it takes to show it.
 pub(crate) fn assert_linearizable(keys: &[Keys]) -> Counts {
-    let mut counts = Counts::default();
     for (key, history) in keys.iter().flat_map(Keys::all) {
-        history.count(&mut counts);
         let (verdict, verdicts) = std::sync::mpsc::sync_channel(1);
         std::thread::spawn(move || {
             let checked = history.check(false).map_err(|wrong| ("consistent", wrong));
@@ -387,5 +394,5 @@ pub(crate) fn assert_linearizable(keys: &[Keys]) -> Counts {
             Err(error) => panic!("no verdict on {key}: {error}"),
         }
     }
-    counts
+    count(keys)
 }

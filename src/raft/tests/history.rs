@@ -2,7 +2,8 @@
 //! down: what clients saw must have an order. Each schedule of faults has a seed of its own; its
 //! clients and faults choose by it, but how they fall together is the machine's.
 //!
-//! For many schedules, so many at a time as `HERALD_HISTORY_TOGETHER` says (4):
+//! Schedules run one at a time: they share a thread, and four unoptimised clusters saturate it, so
+//! that no election ends on a busy machine. To run many, and several at once:
 //!
 //! ```text
 //! HERALD_HISTORY_SCHEDULES=200 HERALD_HISTORY_TOGETHER=8 HERALD_HISTORY_SEED=1 \
@@ -21,7 +22,7 @@ use rand::{RngExt, SeedableRng};
 use super::*;
 use crate::store::catalog::Registration;
 use crate::types::{Address, Meta, Service, Weights};
-use record::{Counts, Ending, Keys, Operation as Asked, assert_linearizable, client};
+use record::{Counts, Ending, Keys, Operation as Asked, assert_linearizable, client, count};
 
 /// How many keys are in use at a time in one schedule, and how many clients each has.
 const KEYS: usize = 2;
@@ -131,8 +132,8 @@ async fn disturb(cluster: &Cluster, random: &mut StdRng) {
 /// Three or five servers, and clients of them until all faults are over; all histories are checked.
 async fn schedule(seed: u64) -> Counts {
     let mut random = StdRng::seed_from_u64(seed);
-    let count = if random.random_bool(0.5) { 3 } else { 5 };
-    let configs = (1..=count).map(|number| Config {
+    let size = if random.random_bool(0.5) { 3 } else { 5 };
+    let configs = (1..=size).map(|number| Config {
         hold: HOLD,
         bounds: Bounds {
             deadline: DEADLINE,
@@ -173,6 +174,12 @@ async fn schedule(seed: u64) -> Counts {
             ending != Ending::Unknown
         })
         .await;
+        // The faults may have left no time with a leader, and an empty history proves nothing.
+        eventually("each kind of operation succeeds", async || {
+            let counts = count(&keys);
+            counts.changes > 0 && counts.reads > 0 && counts.leased > 0
+        })
+        .await;
         running.set(false);
     };
     tokio::join!(faults, clients);
@@ -196,19 +203,16 @@ fn setting(name: &str, default: u64) -> u64 {
 async fn reads_and_changes_have_an_order_whatever_the_network_does() {
     let first = setting("HERALD_HISTORY_SEED", rand::random::<u32>().into());
     let schedules = setting("HERALD_HISTORY_SCHEDULES", 4);
-    let together = setting("HERALD_HISTORY_TOGETHER", 4);
+    let together = setting("HERALD_HISTORY_TOGETHER", 1);
     let mut done = 0;
     while done < schedules {
         let seeds = (done..schedules.min(done + together)).map(|number| first + number);
-        let counts = join_all(seeds.clone().map(async |seed| {
+        join_all(seeds.map(async |seed| {
             eprintln!("HERALD_HISTORY_SEED={seed} begins");
             let counts = schedule(seed).await;
             eprintln!("HERALD_HISTORY_SEED={seed}: {counts:?}");
-            counts
-        }));
-        for counts in counts.await {
-            assert!(counts.changes > 0 && counts.reads > 0 && counts.leased > 0);
-        }
+        }))
+        .await;
         done += together;
     }
 }
