@@ -12,12 +12,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput};
-use herald::clock;
-use herald::store::catalog::index::{ServiceView, Slot};
-use herald::store::{State, open_server, snapshot};
-use herald::types::Status;
-
 use support::{Spread, filled, size};
+
+use herald_base::clock;
+use herald_store::catalog::index::{ServiceView, Slot};
+use herald_store::{State, open_server, snapshot};
+use herald_types::Status;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -9,12 +9,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use criterion::{BenchmarkId, Criterion, Throughput};
-use herald::clock;
-use herald::dns::{Handler, Options, ReceivedQuery, Reply, Responder, Transport};
-use herald::store::{Reader, Writer};
-use herald::types::Status;
-
 use support::{Spread, filled, size};
+
+use herald_base::clock;
+use herald_dns::{Handler, Options, ReceivedQuery, Reply, Responder, Transport};
+use herald_store::{Reader, Writer};
+use herald_types::Status;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

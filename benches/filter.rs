@@ -6,9 +6,10 @@ use std::hint::black_box;
 use std::sync::Arc;
 
 use criterion::{Criterion, Throughput};
-use herald::filter::{Filter, HealthRow, RowKind};
-use herald::store::State;
-use herald::types::Datacenter;
+
+use herald_api::filter::{Filter, HealthRow, RowKind};
+use herald_store::State;
+use herald_types::Datacenter;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

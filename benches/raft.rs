@@ -15,18 +15,18 @@ use std::time::Duration;
 use anyhow::Result;
 use bytes::Bytes;
 use criterion::{BenchmarkId, Criterion, Throughput};
-use herald::clock::monotonic;
-use herald::raft::LogStore;
-use herald::raft::types::{Proposal, ServerId, Types};
-use herald::task::Tasks;
 use openraft::EntryPayload;
 use openraft::alias::{EntryOf, LogIdOf};
 use openraft::impls::leader_id_adv::LeaderId;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
+use support::disk::Scratch;
 use tokio::runtime::Runtime;
 
-use support::disk::Scratch;
+use herald_base::clock::monotonic;
+use herald_base::task::Tasks;
+use herald_raft::LogStore;
+use herald_raft::types::{Proposal, ServerId, Types};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

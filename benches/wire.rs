@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
 use criterion::{Criterion, Throughput};
-use herald::gossip::keyring::{Key, Keyring};
-use herald::gossip::wire::{
+
+use herald_gossip::keyring::{Key, Keyring};
+use herald_gossip::wire::{
     Ack, Alive, Assembler, Codec, Message, NodeState, Ping, PushPull, Settings, Source,
     StreamMessage, Versions, append_compound, seal_stream,
 };

@@ -16,18 +16,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use herald::dns::{
-    self, Config, Freshness, Handler, Options, ReceivedQuery, Reply, Responder, Settings, Sources,
-    StaticZones,
-};
-use herald::filter::{Filter, HealthRow, RowKind};
-use herald::metrics::Metrics;
-use herald::store::catalog::{Operation, Registration};
-use herald::store::{Command, open_server};
-use herald::task::Tasks;
-use herald::types::{Address, Meta, Node, Service, Weights};
 use prometheus_client::metrics::counter::Counter;
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
+
+use herald_api::filter::{Filter, HealthRow, RowKind};
+use herald_base::metrics::Metrics;
+use herald_base::task::Tasks;
+use herald_dns::{
+    self as dns, Config, Freshness, Handler, Options, ReceivedQuery, Reply, Responder, Settings,
+    Sources, StaticZones,
+};
+use herald_store::catalog::{Operation, Registration};
+use herald_store::{Command, open_server};
+use herald_types::{Address, Meta, Node, Service, Weights};
 
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
@@ -100,7 +101,7 @@ fn sources() -> Sources {
     }
     let options = Options::new("dc1".parse().unwrap(), "node-1".parse().unwrap());
     Sources {
-        datacenters: herald::dns::Datacenters::default(),
+        datacenters: herald_dns::Datacenters::default(),
         catalog,
         settings: Arc::new(ArcSwap::from_pointee(Settings::new(options).unwrap())),
         freshness: Arc::new(Freshness::fresh()),

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
-use herald::client::Transport;
-use herald::client::dns::{Question, ask};
 use serde_json::{Value, json};
+
+use herald_client::Transport;
+use herald_client::dns::{Question, ask};
 
 use crate::bench::{Bench, Program, size};
 use crate::daemon::Daemon;

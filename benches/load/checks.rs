@@ -8,12 +8,13 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use herald::clock::monotonic;
-use herald::task::Tasks;
 use itertools::Itertools;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
+
+use herald_base::clock::monotonic;
+use herald_base::task::Tasks;
 
 use crate::agent::{Agent, Launch};
 use crate::bench::{Bench, Program, size};

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use herald_testkit::{Process, command, cpu_time, status};
 use itertools::Itertools;
+
+use herald_testkit::{Process, command, cpu_time, status};
 
 use crate::bench::Bench;
 use crate::time::eventually;

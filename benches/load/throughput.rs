@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use anyhow::Result;
 use futures_util::future::try_join_all;
-use herald::clock::monotonic;
 use nix::time::ClockId;
+
+use herald_base::clock::monotonic;
 
 use crate::agent::{Agent, total_cpu};
 use crate::stats::{Latencies, micros_each, per_second};

@@ -4,7 +4,8 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use herald::clock::monotonic;
+
+use herald_base::clock::monotonic;
 
 /// The timeout for servers to converge, before scaling.
 pub(crate) const CONVERGENCE: Duration = Duration::from_secs(120);

@@ -6,12 +6,13 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
-use herald::clock::monotonic;
-use herald_testkit::Directory;
 use nix::sys::statfs::{
     BTRFS_SUPER_MAGIC, EXT4_SUPER_MAGIC, OVERLAYFS_SUPER_MAGIC, TMPFS_MAGIC, XFS_SUPER_MAGIC,
     statfs,
 };
+
+use herald_base::clock::monotonic;
+use herald_testkit::Directory;
 
 /// A temporary directory that hands out unused paths.
 pub(crate) struct Scratch {

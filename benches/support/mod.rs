@@ -9,13 +9,14 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use herald::dns::{Datacenters, Freshness, Options, Settings, Sources};
-use herald::store::catalog::{Operation, Registration};
-use herald::store::{Command, Reader, Writer, open_server};
-use herald::types::{
+use prometheus_client::metrics::counter::Counter;
+
+use herald_dns::{Datacenters, Freshness, Options, Settings, Sources};
+use herald_store::catalog::{Operation, Registration};
+use herald_store::{Command, Reader, Writer, open_server};
+use herald_types::{
     Address, Check, CheckType, Index, Meta, Node, NodeName, Service, ServiceName, Status, Weights,
 };
-use prometheus_client::metrics::counter::Counter;
 
 /// Commands that are applied together while filling.
 const BATCH: usize = 512;

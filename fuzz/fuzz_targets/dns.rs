@@ -5,12 +5,13 @@
 use std::sync::{Arc, LazyLock};
 
 use arc_swap::ArcSwap;
-use herald::dns::{
+use hickory_proto::op::Message;
+use hickory_proto::serialize::binary::{BinDecodable, BinDecoder};
+
+use herald_dns::{
     Datacenters, Freshness, Handler, Options, ReceivedQuery, Reply, Responder, Settings, Sources,
     Transport, UpstreamFacts,
 };
-use hickory_proto::op::Message;
-use hickory_proto::serialize::binary::{BinDecodable, BinDecoder};
 
 static SOURCES: LazyLock<[Sources; 2]> = LazyLock::new(|| {
     let defaults = Options::new("dc1".parse().unwrap(), "n1".parse().unwrap());

@@ -2,7 +2,7 @@
 
 #![no_main]
 
-use herald::filter::{
+use herald_api::filter::{
     CatalogRow, Filter, HealthRow, NESTING_MAX, NodeRow, Row, ServiceRow, check_row,
 };
 

@@ -8,12 +8,13 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use herald::gossip::actions::Actions;
-use herald::gossip::admission::Open;
-use herald::gossip::keyring::{Key, Keyring};
-use herald::gossip::serf::{self, Input, Own, SavedState, Serf, Tags};
-use herald::gossip::wire::{Assembler, Codec, Message, Settings, StreamMessage, seal_stream};
-use herald::gossip::{swim, tags};
+
+use herald_gossip::actions::Actions;
+use herald_gossip::admission::Open;
+use herald_gossip::keyring::{Key, Keyring};
+use herald_gossip::serf::{self, Input, Own, SavedState, Serf, Tags};
+use herald_gossip::wire::{Assembler, Codec, Message, Settings, StreamMessage, seal_stream};
+use herald_gossip::{swim, tags};
 
 const PEER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2)), 8301);
 

@@ -2,8 +2,8 @@
 
 #![no_main]
 
-use herald::api::methods::fuzz::CODECS;
-use herald::msgpack::{Reader, Scanner, Writer};
+use herald_api::methods::fuzz::CODECS;
+use herald_base::msgpack::{Reader, Scanner, Writer};
 use herald_fuzz::assert_stable;
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {

@@ -6,9 +6,9 @@
 
 use std::sync::LazyLock;
 
-use herald::raft::{reencode_entry, reencode_header};
-use herald::store::{State, open_server, snapshot, stored};
 use herald_fuzz::assert_stable;
+use herald_raft::{reencode_entry, reencode_header};
+use herald_store::{State, open_server, snapshot, stored};
 
 /// The state that commands are applied to. It has a node, a session and locks.
 static STATE: LazyLock<State> = LazyLock::new(|| {

@@ -2,9 +2,9 @@
 
 use std::sync::LazyLock;
 
-use herald::store::catalog::{Operation, Registration};
-use herald::store::{Command, Outcome, Reader, open_server};
-use herald::types::{Address, Check, CheckType, Meta, Node, Service, Status, TaggedAddress};
+use herald_store::catalog::{Operation, Registration};
+use herald_store::{Command, Outcome, Reader, open_server};
+use herald_types::{Address, Check, CheckType, Meta, Node, Service, Status, TaggedAddress};
 
 /// A catalog with every kind of address, aliases that loop, and a service too large for 512 bytes.
 pub static CATALOG: LazyLock<Reader> = LazyLock::new(|| {

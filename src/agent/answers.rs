@@ -6,12 +6,14 @@ use arc_swap::ArcSwap;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::watch;
 
+use herald_base::metrics::Metrics;
+use herald_base::task::Tasks;
+use herald_dns as dns;
+use herald_leader as leader;
+use herald_store as store;
+
 use super::StartError;
 use crate::config::Config;
-use crate::metrics::Metrics;
-use crate::store;
-use crate::task::Tasks;
-use crate::{dns, leader};
 
 /// The settings of DNS in force.
 #[derive(Clone, Debug)]

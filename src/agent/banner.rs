@@ -2,10 +2,11 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use herald_gossip::membership::Membership;
+use herald_gossip::pool::Pool;
+
 use super::{Agent, VERSION};
 use crate::config::Config;
-use crate::gossip::membership::Membership;
-use crate::gossip::pool::Pool;
 
 /// First line, before anything is started.
 pub const GREETING: &str = "==> Starting herald agent...";

@@ -6,17 +6,18 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::{Api, Servers, Views};
+use herald_api::{Api, Servers, Views};
+use herald_base::metrics::Metrics;
+use herald_base::task::Tasks;
+use herald_dns::Freshness;
+use herald_gossip::membership::Membership;
+use herald_gossip::pool::Pool;
+use herald_gossip::tags::{Server, is_foreign_server};
+use herald_local::Local;
+use herald_store::{Reader, open_client};
+use herald_types::{Datacenter, Member, MemberStatus};
+
 use crate::config::Config;
-use crate::dns::Freshness;
-use crate::gossip::membership::Membership;
-use crate::gossip::pool::Pool;
-use crate::gossip::tags::{Server, is_foreign_server};
-use crate::local::Local;
-use crate::metrics::Metrics;
-use crate::store::{Reader, open_client};
-use crate::task::Tasks;
-use crate::types::{Datacenter, Member, MemberStatus};
 
 /// Longest time for which a restarted client agent keeps HTTP requests waiting until it knows a server again.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(1);

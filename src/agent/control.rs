@@ -7,21 +7,22 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use herald_api::Api;
+use herald_base::clock::{self, Utc};
+use herald_base::log::Monitor;
+use herald_dns as dns;
+use herald_gossip::membership::Membership;
+use herald_gossip::pool::Pool;
+use herald_http::control::{
+    ClusterServer, Control, Description, LeaveFuture, ReloadFuture, RemovalFuture, RemoveError,
+};
+use herald_raft::{Change, Raft, Role, Status};
+use herald_types::{Member, NodeId};
+
 use super::leave::Leaver;
 use super::reload::Reloader;
 use super::{REVISION, VERSION, machine};
-use crate::api::Api;
-use crate::clock::{self, Utc};
 use crate::config::Config;
-use crate::control::{
-    ClusterServer, Control, Description, LeaveFuture, ReloadFuture, RemovalFuture, RemoveError,
-};
-use crate::dns;
-use crate::gossip::membership::Membership;
-use crate::gossip::pool::Pool;
-use crate::log::Monitor;
-use crate::raft::{Change, Raft, Role, Status};
-use crate::types::{Member, NodeId};
 
 /// The agent as other parts may ask it.
 #[derive(Debug)]

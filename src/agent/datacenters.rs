@@ -1,11 +1,11 @@
 //! Tells DNS which datacenters the WAN pool knows, and that pool which servers are this cluster's.
 
-use crate::api::Api;
-use crate::dns::Datacenters;
-use crate::gossip::admission::Wan;
-use crate::gossip::pool::Pool;
-use crate::raft::Raft;
-use crate::task::Tasks;
+use herald_api::Api;
+use herald_base::task::Tasks;
+use herald_dns::Datacenters;
+use herald_gossip::admission::Wan;
+use herald_gossip::pool::Pool;
+use herald_raft::Raft;
 
 /// Keeps the DNS of a server told of the datacenters, from now on.
 pub(super) fn follow(datacenters: &Datacenters, api: &Api, wan: &Pool, tasks: &Tasks) {

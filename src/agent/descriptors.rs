@@ -3,8 +3,12 @@
 //! Each side of the agent keeps its part: clients of HTTP, however many, take nothing that DNS or
 //! the checks need.
 
+use herald_dns as dns;
+use herald_http as http;
+use herald_local as local;
+use herald_rpc as rpc;
+
 use crate::config::Config;
-use crate::{dns, http, local, rpc};
 
 /// So many connections are not few: what one address may have by default leaves enough of them.
 const PLACES_FEW: usize = 2_048;

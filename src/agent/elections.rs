@@ -5,11 +5,11 @@
 
 use tokio::sync::broadcast::error::RecvError;
 
-use crate::gossip::membership::NEW_LEADER_EVENT;
-use crate::gossip::pool::Pool;
-use crate::local::Local;
-use crate::raft::Raft;
-use crate::task::Tasks;
+use herald_base::task::Tasks;
+use herald_gossip::membership::NEW_LEADER_EVENT;
+use herald_gossip::pool::Pool;
+use herald_local::Local;
+use herald_raft::Raft;
 
 /// Tells the agents of the LAN pool of each election that this server wins.
 pub(super) fn announce(lan: &Pool, raft: &Raft, tasks: &Tasks) {

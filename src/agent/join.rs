@@ -4,15 +4,16 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use herald_base::clock;
+use herald_base::task::Tasks;
+use herald_gossip::membership::Membership;
+use herald_gossip::pool::{JoinFailure, JoinOutcome, Pool, Target, reasons, retry_join};
+use herald_gossip::tags::{Role, Server};
+use herald_raft::Raft;
+use herald_types::{Datacenter, Member, MemberStatus};
+
 use super::leave::{End, EndSignal};
-use crate::clock;
 use crate::config::{Config, Join};
-use crate::gossip::membership::Membership;
-use crate::gossip::pool::{JoinFailure, JoinOutcome, Pool, Target, reasons, retry_join};
-use crate::gossip::tags::{Role, Server};
-use crate::raft::Raft;
-use crate::task::Tasks;
-use crate::types::{Datacenter, Member, MemberStatus};
 
 /// Time between two looks for servers that are missing from the pool of all datacenters; each
 /// change of the members is a further occasion.
@@ -187,8 +188,8 @@ fn missing(datacenter: &Datacenter, lan: &[Member], wan: &[Member]) -> Vec<Targe
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::gossip::tags::{Agent, AgentServer};
-    use crate::types::NodeId;
+    use herald_gossip::tags::{Agent, AgentServer};
+    use herald_types::NodeId;
 
     fn server(node: &str, datacenter: &str, wan_join_port: Option<u16>) -> Member {
         let agent = Agent {

@@ -7,7 +7,7 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::gossip::keyring::{Key, Keyring, LoadError, SaveError};
+use herald_gossip::keyring::{Key, Keyring, LoadError, SaveError};
 
 /// The keys of a pool cannot be used. Nothing was changed.
 #[derive(Debug, thiserror::Error)]

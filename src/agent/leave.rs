@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::control::{LeaveError, LeaveFuture};
-use crate::gossip::membership::Membership;
-use crate::raft::{Raft, ServerId, Status};
-use crate::task::Tasks;
+use herald_base::task::Tasks;
+use herald_gossip::membership::Membership;
+use herald_http::control::{LeaveError, LeaveFuture};
+use herald_raft::{Raft, ServerId, Status};
 
 /// An agent is to end, though no signal has come.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -16,9 +16,10 @@ use tracing_subscriber::layer::{Context, Filter, Layer, SubscriberExt};
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::{Registry, reload};
 
-use crate::clock::{self, Utc};
+use herald_base::clock::{self, Utc};
+use herald_base::log::{self, FileError, Format, LogFile, Monitor};
+
 use crate::config::{Level, Log};
-use crate::log::{self, FileError, Format, LogFile, Monitor};
 
 /// Most octets held back; a start that says more loses the rest.
 const HELD_OCTETS_MAX: usize = 256 * 1024;
@@ -275,7 +276,7 @@ impl<S> Filter<S> for MonitorFilter {
 
 /// Whether herald itself speaks, and no library.
 fn is_own(target: &str) -> bool {
-    target == "herald" || target.starts_with("herald::")
+    target == "herald" || target.starts_with("herald::") || target.starts_with("herald_")
 }
 
 /// Hands an event over as the log knows it.
@@ -291,12 +292,12 @@ fn with_event<R>(event: &Event<'_>, take: impl FnOnce(&log::Event<'_>) -> R) -> 
     })
 }
 
-/// The part of the program that speaks: `herald::http::server` is `http`.
+/// The part of the program that speaks: `herald_http::server` is `http`.
 fn module(target: &str) -> &str {
     let mut parts = target.split("::");
     match (parts.next(), parts.next()) {
-        (Some("herald"), Some(part)) => part,
-        (Some(other), _) => other,
+        (Some("herald" | "herald_base"), Some(part)) | (_, Some(part @ "events")) => part,
+        (Some(other), _) => other.strip_prefix("herald_").unwrap_or(other),
         (None, _) => target,
     }
 }
@@ -346,9 +347,12 @@ mod tests {
 
     #[test]
     fn only_herald_itself_is_heard_at_verbose_levels() {
-        assert!(is_own("herald") && is_own("herald::http::server"));
+        assert!(is_own("herald") && is_own("herald::agent") && is_own("herald_http"));
         assert!(!is_own("heralds") && !is_own("hyper"));
-        assert_eq!(module("herald::http::server"), "http");
+        assert_eq!(module("herald::agent::join"), "agent");
+        assert_eq!(module("herald_http::server"), "http");
+        assert_eq!(module("herald_base::tls"), "tls");
+        assert_eq!(module("herald_local::events"), "events");
         assert_eq!(module("hyper::proto"), "hyper");
     }
 }

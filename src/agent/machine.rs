@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value, json};
 
-use crate::clock;
+use herald_base::clock;
 
 const KIB: u64 = 1_024;
 

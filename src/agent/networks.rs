@@ -4,9 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use herald_base::task::Tasks;
+
 use super::reload::Reloader;
 use crate::config::Config;
-use crate::task::Tasks;
 
 /// Time between two looks at the interfaces. Until the next one, hosts of a new network get answers
 /// as short as others do, and ask again over TCP.

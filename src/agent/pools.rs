@@ -4,20 +4,21 @@
 
 use std::sync::Arc;
 
+use herald_base::metrics::Metrics;
+use herald_base::task::Tasks;
+use herald_gossip::admission::{self, Admission};
+use herald_gossip::keyring::Keyring;
+use herald_gossip::membership::Membership;
+use herald_gossip::pool::{self, Pool, Scope};
+use herald_gossip::serf::Own;
+use herald_gossip::swim::Name;
+use herald_gossip::tags;
+use herald_gossip::wire;
+use herald_store as store;
+
 use super::VERSION;
 use super::keyring_file::{self, KeyringFileError};
 use crate::config::{self, Config, Gossip, Identity};
-use crate::gossip::admission::{self, Admission};
-use crate::gossip::keyring::Keyring;
-use crate::gossip::membership::Membership;
-use crate::gossip::pool::{self, Pool, Scope};
-use crate::gossip::serf::Own;
-use crate::gossip::swim::Name;
-use crate::gossip::tags;
-use crate::gossip::wire;
-use crate::metrics::Metrics;
-use crate::store;
-use crate::task::Tasks;
 
 /// Streams that a pool serves at a time.
 const STREAMS_MAX: usize = 128;

@@ -5,8 +5,9 @@
 use std::fs;
 use std::path::Path;
 
+use herald_base::metrics::Metrics;
+
 use super::{REVISION, VERSION};
-use crate::metrics::Metrics;
 
 /// Ticks in a second of the times in `/proc` (`USER_HZ`), the same on every Linux of today.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -124,7 +125,7 @@ mod tests {
         }
         assert_eq!(metrics.families().len(), 8);
         assert!(status("VmRSS:") * KIB > 100_000.0);
-        let now = crate::clock::since_epoch().as_secs_f64();
+        let now = herald_base::clock::since_epoch().as_secs_f64();
         let age = now - start_seconds();
         assert!((-2.0..3_600.0).contains(&age), "{age}");
     }

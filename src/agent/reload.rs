@@ -11,17 +11,19 @@ use arc_swap::ArcSwap;
 use serde_json::Value;
 use tokio::sync::{Mutex, Semaphore, oneshot};
 
+use herald_api::Capacity;
+use herald_base::task::Tasks;
+use herald_dns as dns;
+use herald_http as http;
+use herald_http::control::{ReloadError, ReloadFuture};
+use herald_local::{FilesError, Local};
+use herald_types::Network;
+
 use super::answers::{Answers, NextAnswers};
 use super::descriptors;
 use super::logging::Dial;
-use crate::api::Capacity;
 use crate::config::{Config, ConfigError, KeyValues};
-use crate::control::{ReloadError, ReloadFuture};
-use crate::local::{FilesError, Local};
-use crate::task::Tasks;
-use crate::types::Network;
 use crate::watch::Watches;
-use crate::{dns, http};
 
 /// Reloads that may be under way or wait for the one that is.
 const RELOADS_MAX: usize = 16;

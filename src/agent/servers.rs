@@ -7,20 +7,21 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
+use herald_api::Api;
+use herald_base::clock;
+use herald_base::task::Tasks;
+use herald_dns::Freshness;
+use herald_gossip::membership::Membership;
+use herald_gossip::pool::Pool;
+use herald_gossip::tags;
+use herald_leader::{self as leader, OwnServer};
+use herald_raft::{Peers, Raft, Role, ServerId, Status};
+use herald_rpc as rpc;
+use herald_store::Reader;
+use herald_types::{Datacenter, MemberStatus};
+
 use super::leave::Seat;
-use crate::api::Api;
-use crate::clock;
 use crate::config::Config;
-use crate::dns::Freshness;
-use crate::gossip::membership::Membership;
-use crate::gossip::pool::Pool;
-use crate::gossip::tags;
-use crate::leader::{self, OwnServer};
-use crate::raft::{Peers, Raft, Role, ServerId, Status};
-use crate::rpc;
-use crate::store::Reader;
-use crate::task::Tasks;
-use crate::types::{Datacenter, MemberStatus};
 
 /// How often what DNS is told of the last word from the leader is brought up to date: a fraction of
 /// the age from which an answer counts as stale.
@@ -175,8 +176,8 @@ fn tell(own: ServerId, status: &Status, freshness: &Freshness) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::{Peer, Server};
-    use crate::types::Index;
+    use herald_raft::{Peer, Server};
+    use herald_types::Index;
 
     fn status(role: Role, voter: bool, applied: u64) -> Status {
         Status {

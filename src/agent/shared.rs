@@ -2,13 +2,16 @@
 
 use std::sync::{Arc, OnceLock};
 
+use herald_api::{Api, Capacity};
+use herald_base::metrics::Metrics;
+use herald_dns as dns;
+use herald_gossip::membership::Membership;
+use herald_leader as leader;
+use herald_raft as raft;
+use herald_store as store;
+
 use super::{Layers, StartError, answers, client, datacenters, elections, servers, streaming};
-use crate::api::{Api, Capacity};
 use crate::config::Config;
-use crate::gossip::membership::Membership;
-use crate::metrics::Metrics;
-use crate::store;
-use crate::{dns, leader, raft};
 
 /// The way to shared state, and DNS, which answers from it.
 pub(super) struct StateHandles {

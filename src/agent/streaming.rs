@@ -6,10 +6,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::gossip::pool::Pool;
-use crate::gossip::tags::{self, Build};
-use crate::task::Tasks;
-use crate::types::Member;
+use herald_base::task::Tasks;
+use herald_gossip::pool::Pool;
+use herald_gossip::tags::{self, Build};
+use herald_types::Member;
 
 /// The first release whose agents do that by themselves.
 const SINCE: Build = Build {
@@ -62,7 +62,7 @@ fn streaming(members: &[Member]) -> BTreeSet<(String, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::MemberStatus;
+    use herald_types::MemberStatus;
 
     fn member(name: &str, tags: &[(&str, &str)]) -> Member {
         let tags = tags

@@ -7,11 +7,12 @@ use clap::CommandFactory as _;
 use itertools::Itertools;
 use serde::Deserialize;
 
+use herald_client::http::encode;
+
 use super::connection::{Connection, ServerRead, parameter, with_query};
 use super::table::{row, table};
 use super::text::{escape, pairs};
 use super::{Command, Definition, Exit, block_on, commands, dispatch_below, flags, print};
-use crate::client::http::encode;
 
 pub(super) const COMMANDS: [Command; 3] = commands! {
     "datacenters" => datacenters(DatacentersOptions): "Lists all known datacenters",

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 
+use herald_base::tls::{TlsClient, TlsSettings};
+
 use super::environment::{ADDRESS_FILE, switch, value, variable};
-pub(super) use crate::client::http::with_query;
-use crate::client::http::{HttpAddress, HttpClient, encode};
-use crate::tls::{TlsClient, TlsSettings};
+pub(super) use herald_client::http::with_query;
+use herald_client::http::{HttpAddress, HttpClient, encode};
 
 /// Longest time for one request.
 const LIMIT: Duration = Duration::from_secs(60);

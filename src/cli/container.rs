@@ -7,8 +7,9 @@ use std::os::unix::process::ExitStatusExt as _;
 
 use anyhow::Result;
 
+use herald_health::subprocess::{Foreground, Input, Outcome, SignalPolicy, Signals};
+
 use super::{COMMANDS, Exit, absent, block_on, environment, flags, unknown};
-use crate::program::{Foreground, Input, Outcome, SignalPolicy, Signals};
 
 /// The program decides what each signal means, and the engine how long a stop may take.
 const SIGNAL_POLICY: SignalPolicy = SignalPolicy {

@@ -7,12 +7,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 
+use herald_client::Transport;
+use herald_client::dns::{Answer, Question, ask};
+use herald_client::http::HttpClient;
+
 use super::interruption::Interruption;
 use super::{Exit, VERSION, flags, print};
 use crate::agent::Agent;
-use crate::client::Transport;
-use crate::client::dns::{Answer, Question, ask};
-use crate::client::http::HttpClient;
 use crate::config::{Config, Flags, Setting, SettingValue};
 
 /// Longest time for one question or request.

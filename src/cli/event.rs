@@ -3,10 +3,11 @@
 use anyhow::{Context, Result, bail};
 use serde::Deserialize;
 
+use herald_client::http::{HttpClient, Method, encode};
+
 use super::connection::{Connection, with_query};
 use super::text::escape;
 use super::{Exit, block_on, flags, print};
-use crate::client::http::{HttpClient, Method, encode};
 
 /// Sends an event with a name and perhaps a payload to all agents of the datacenter, or to those
 /// that filters choose. `/v1/event/list` shows the events that an agent has been sent.

@@ -9,18 +9,19 @@ use data_encoding::BASE64;
 use itertools::Itertools;
 use serde_json::{Value, json};
 
+use herald_base::clock;
+use herald_client::http::HttpClient;
+use herald_client::kv::{Condition, KvClient, LongPoll};
+use herald_client::session::{Behavior, Session, SessionClient};
+use herald_local::events::EXECUTION;
+use herald_types::duration::{self, Span};
+
 use super::connection::{Connection, ServerRead, with_query};
 use super::event::Recipients;
 use super::interruption::Interruption;
 use super::text::{Stream, escape};
 use super::{Exit, block_on, flags, print};
-use crate::client::http::HttpClient;
-use crate::client::kv::{Condition, KvClient, LongPoll};
-use crate::client::session::{Behavior, Session, SessionClient};
-use crate::clock;
-use crate::events::EXECUTION;
 use crate::exec::{Address, Job, Reply};
-use crate::types::duration::{self, Span};
 
 const SESSION_NAME: &str = "Remote Exec";
 const SESSION_TTL: Duration = Duration::from_secs(15);

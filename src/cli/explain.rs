@@ -4,12 +4,13 @@ use anyhow::{Context, Result, bail};
 use itertools::Itertools;
 use serde_json::Value;
 
+use herald_client::explanation::{ClientAnswer, Explanation, Instances, Records};
+use herald_client::http::encode;
+
 use super::connection::Connection;
 use super::table::{row, table};
 use super::text::{escape, escape_but_tabs, since};
 use super::{Exit, block_on, flags, print, suggestion};
-use crate::client::explanation::{ClientAnswer, Explanation, Instances, Records};
-use crate::client::http::encode;
 
 /// Says why a DNS question gets the answer that it gets: which rule the name falls under, why each
 /// instance is in or out, what limits leave out, and where the TTL comes from.

@@ -3,9 +3,10 @@
 use anyhow::{Context, anyhow};
 use serde_json::Value;
 
+use herald_client::http::encode;
+
 use super::connection::{Connection, with_query};
 use super::{Exit, block_on, flags};
-use crate::client::http::encode;
 
 /// Declares that a failed member of the cluster has left, so that nobody waits for it any more. One
 /// that is alive comes back by itself.

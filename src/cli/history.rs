@@ -7,13 +7,14 @@ use anyhow::Context;
 use serde::Deserialize;
 use serde_json::Value;
 
+use herald_base::clock;
+use herald_client::http::Method;
+use herald_types::duration::{self, Span};
+
 use super::connection::{Connection, ServerRead, parameter, with_query};
 use super::table::{row, table};
 use super::text::{Format, to_the_second};
 use super::{Exit, block_on, flags, print};
-use crate::client::http::Method;
-use crate::clock;
-use crate::types::duration::{self, Span};
 
 /// Lists the newest changes of status, registration, membership and leadership, oldest first. The servers
 /// keep 10,000. Times are in UTC. The read is always stale, so that it needs no leader.

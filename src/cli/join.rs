@@ -3,10 +3,11 @@
 use anyhow::anyhow;
 use serde_json::Value;
 
+use herald_client::http::encode;
+
 use super::connection::Connection;
 use super::text::escape_lines;
 use super::{Exit, block_on, flags, print};
-use crate::client::http::encode;
 
 /// Makes an agent join the cluster of the agents at the addresses given.
 #[derive(Debug, clap::Parser)]

@@ -6,10 +6,11 @@ use anyhow::{Context, Result, bail};
 use serde::Deserialize;
 use serde_json::json;
 
+use herald_client::http::Method;
+
 use super::connection::{Connection, with_query};
 use super::text::escape;
 use super::{Exit, block_on, flags, print};
-use crate::client::http::Method;
 use crate::config::key_text;
 
 const PATH: &str = "/v1/operator/keyring";

@@ -6,11 +6,12 @@ use anyhow::{Context, Result, bail};
 use serde::Deserialize;
 use serde_json::Value;
 
+use herald_client::http::{HttpClient, encode};
+use herald_types::{NODE_MAINTENANCE, maintained_service};
+
 use super::connection::Connection;
 use super::text::escape;
 use super::{Exit, block_on, flags, print};
-use crate::client::http::{HttpClient, encode};
-use crate::types::{NODE_MAINTENANCE, maintained_service};
 
 /// Puts an agent's node, or one of its services, into maintenance, where DNS and health queries
 /// leave it out, or ends that. Without -enable and -disable, shows what is in maintenance.

@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use anyhow::{Context, Result};
 use serde::Deserialize;
 
+use herald_client::address::Target;
+use herald_client::http::encode;
+
 use super::connection::Connection;
 use super::table::{row, table};
 use super::text::pairs;
 use super::{Exit, block_on, flags, print};
-use crate::client::address::Target;
-use crate::client::http::encode;
 
 /// Lists the members of the cluster as an agent sees them.
 #[derive(Debug, clap::Parser)]
@@ -48,7 +49,7 @@ pub(super) struct Member {
 pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let options: Options = flags::parse("members", arguments)?;
     let wanted =
-        crate::types::Pattern::new(&options.status).context("Failed to compile status regexp")?;
+        herald_types::Pattern::new(&options.status).context("Failed to compile status regexp")?;
     let client = options.connection.client()?;
     let mut path = format!("/v1/agent/members?segment={}", encode(&options.segment));
     if options.wan {

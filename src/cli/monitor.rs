@@ -5,11 +5,12 @@ use std::ops::ControlFlow;
 
 use anyhow::{Context, Result, bail};
 
+use herald_client::http::{HttpClient, encode};
+
 use super::connection::Connection;
 use super::interruption::Interruption;
 use super::text::Stream;
 use super::{Exit, block_on, flags};
-use crate::client::http::{HttpClient, encode};
 
 /// Shows the log of an agent as it is written, until interrupted.
 #[derive(Debug, clap::Parser)]

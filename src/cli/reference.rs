@@ -4,11 +4,12 @@ use clap::{Arg, Args};
 use itertools::Itertools as _;
 use regex::Regex;
 
+use herald_base::document::page::{assert_parts, sources, table};
+
 use super::connection::{Connection, ServerRead};
 use super::environment::ADDRESS_FILE;
 use super::flags::is_boolean;
 use super::{COMMANDS, Command, Definition};
-use crate::document::page::{assert_parts, sources, table};
 
 /// A flag or argument as people type it, and its help.
 type Row = [String; 2];
@@ -42,7 +43,9 @@ fn the_command_line_reference_is_current() {
 
     // Variables without a flag are described by hand, so the page could miss one.
     let reads = Regex::new(r#"\b(?:variable|value|switch|path)\([^"()]*"([A-Z_]+)""#).unwrap();
-    let code = [sources("cli"), sources("cli/agent")].concat().concat();
+    let code = [sources("src/cli"), sources("src/cli/agent")]
+        .concat()
+        .concat();
     let names = reads.captures_iter(&code).map(|it| it.extract::<1>().1[0]);
     for name in names.chain([ADDRESS_FILE]) {
         assert!(page.contains(&format!("_{name}`")), "the page lacks {name}");

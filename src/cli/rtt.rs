@@ -3,11 +3,12 @@
 use anyhow::{Context, Result, anyhow, bail};
 use serde::Deserialize;
 
+use herald_client::http::HttpClient;
+use herald_types::Coordinate;
+
 use super::connection::Connection;
 use super::text::escape;
 use super::{Exit, block_on, flags, print};
-use crate::client::http::HttpClient;
-use crate::types::Coordinate;
 
 /// Estimates the round-trip time between two nodes from their network coordinates, without asking
 /// either. The second node is the agent's own unless it is given.

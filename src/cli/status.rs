@@ -7,13 +7,14 @@ use itertools::Itertools as _;
 use serde::Deserialize;
 use serde_json::Value;
 
+use herald_base::clock;
+use herald_client::http::{HttpClient, Method, RequestError};
+
 use super::connection::Connection;
 use super::interruption::Interruption;
 use super::table::{row, table};
 use super::text::{Format, escape, since, to_the_second};
 use super::{Exit, block_on, flags, print};
-use crate::client::http::{HttpClient, Method, RequestError};
-use crate::clock;
 
 /// Longest wait of `-watch` for a change. A change of the voters ends no blocking query.
 const WAIT: &str = "3s";

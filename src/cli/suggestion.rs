@@ -4,8 +4,9 @@
 
 use serde_json::{Map, Value};
 
-use crate::client::explanation::Explanation;
-use crate::client::http::{HttpClient, RequestError};
+use herald_client::explanation::Explanation;
+use herald_client::http::{HttpClient, RequestError};
+
 use crate::config::nearest;
 
 /// Adds a note with a similar name if the explained one denotes nothing. Does nothing if a request fails.

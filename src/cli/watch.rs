@@ -6,11 +6,14 @@ use anyhow::{Context, Result, bail, ensure};
 use tokio::io::AsyncWriteExt;
 use tokio::process::ChildStdin;
 
+use herald_client::exchange::drive;
+use herald_health::subprocess::{
+    Foreground, Input, Outcome, SignalPolicy, Signals, is_fatal, shell,
+};
+
 use super::connection::{Connection, ServerRead};
 use super::text::escape;
 use super::{Exit, block_on, flags, print};
-use crate::client::exchange::drive;
-use crate::program::{Foreground, Input, Outcome, SignalPolicy, Signals, is_fatal, shell};
 use crate::watch::{Change, INDEX_VARIABLE, ReadError, Selection, Subject, View};
 
 const SIGNAL_POLICY: SignalPolicy = SignalPolicy {

@@ -3,13 +3,15 @@
 use std::borrow::Cow;
 use std::net::IpAddr;
 
-use super::{interfaces, template};
-use crate::document::keys::{Key, key_with};
-use crate::document::{Field, from_field};
-use crate::gossip::pool::Target;
+use herald_base::document::Field;
+use herald_base::document::keys::{Key, key_with};
+use herald_gossip::pool::Target;
 
-from_field! {
-    IpAddr => |field| field.filled()?.parse("an IP address as a string", read_ip),
+use super::{interfaces, template};
+
+/// Reads an IP address, or a template that yields one.
+pub(super) fn ip(field: &mut Field<'_>) -> Option<IpAddr> {
+    field.filled()?.parse("an IP address as a string", read_ip)
 }
 
 /// Declares the key of a port that -1 turns off.

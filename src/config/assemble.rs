@@ -2,15 +2,16 @@
 
 use std::net::SocketAddr;
 
+use herald_base::document::keys::{Keys as _, Setter, Source};
+use herald_base::document::{self, Dialect, Node, Problem};
+use herald_base::tls::{self, Tls, TlsConfig, TlsError};
+use herald_dns as dns;
+
 use super::error::ConfigError;
 use super::identity::{Host, Identity};
 use super::warnings::warnings;
 use super::written::KeyValues;
 use super::{Config, Flags, later, recursors};
-use crate::dns;
-use crate::document::keys::{Keys as _, Setter, Source};
-use crate::document::{self, Dialect, Node, Problem};
-use crate::tls::{self, Tls, TlsConfig, TlsError};
 
 /// The validated values of all keys, in the order in which defaults depend on them.
 pub(super) struct Values {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use itertools::Itertools as _;
 
-use crate::document::Problem;
+use herald_base::document::Problem;
 
 /// The configuration is refused. Nothing was started or changed.
 #[derive(Debug, thiserror::Error)]
@@ -40,16 +40,16 @@ pub enum ConfigError {
     Values(Vec<Problem>),
     /// Settings of DNS do not go together.
     #[error("config: {0}")]
-    Answers(#[from] crate::dns::SettingsError),
+    Answers(#[from] herald_dns::SettingsError),
     /// Services or checks of files cannot be registered.
     #[error(transparent)]
-    Definitions(#[from] crate::local::FilesError),
+    Definitions(#[from] herald_local::FilesError),
     /// The static zones cannot be served.
     #[error("zones_dir: {0}")]
-    Zones(#[from] crate::dns::ZonesError),
+    Zones(#[from] herald_dns::ZonesError),
     /// Certificates or keys cannot be used.
     #[error("config: {0}")]
-    Tls(#[from] crate::tls::TlsError),
+    Tls(#[from] herald_base::tls::TlsError),
     /// `data_dir` is missing outside development mode.
     #[error("data_dir cannot be empty")]
     NoDataDir,
@@ -60,7 +60,7 @@ pub enum ConfigError {
         path: PathBuf,
         /// What is wrong with it.
         #[source]
-        source: crate::types::NodeIdError,
+        source: herald_types::NodeIdError,
     },
     /// The address for other agents cannot be chosen.
     #[error("{reason}")]

@@ -3,13 +3,18 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use super::addresses::{ip_list, port};
+use herald_base::document::keys;
+use herald_base::document::{Node, Problem};
+use herald_dns as dns;
+use herald_http as http;
+use herald_local as local;
+use herald_raft as raft;
+use herald_rpc as rpc;
+use herald_types::{self as types, Datacenter, Meta, NodeId, NodeName};
+
+use super::addresses::{ip, ip_list, port};
 use super::error::ConfigError;
 use super::{advertise, node_id};
-use crate::document::keys;
-use crate::document::{Node, Problem, from_field};
-use crate::types::{self, Datacenter, Meta, NodeId, NodeName};
-use crate::{dns, http, local, raft, rpc};
 
 keys! {
     /// The keys that set no field of a part directly. A port of -1 is off; 0 lets the system choose.
@@ -25,20 +30,20 @@ keys! {
         /// Keeps the keys of gossip in memory only, not in files of `data_dir`.
         disable_keyring_file: bool => key("disable_keyring_file"),
         /// Address on which the agent listens for other agents, or a template.
-        bind: IpAddr = Ipv4Addr::UNSPECIFIED.into() => key("bind_addr"),
+        bind: IpAddr = Ipv4Addr::UNSPECIFIED.into() => key_with("bind_addr", ip),
         /// Address on which gossip within the datacenter listens, or a template. Default:
         /// `bind_addr`.
-        lan_bind: Option<IpAddr> => key("serf_lan"),
+        lan_bind: Option<IpAddr> => key_with("serf_lan", |it| Some(ip(it))),
         /// Address on which gossip between datacenters listens, or a template. Default:
         /// `bind_addr`.
-        wan_bind: Option<IpAddr> => key("serf_wan"),
+        wan_bind: Option<IpAddr> => key_with("serf_wan", |it| Some(ip(it))),
         /// Address at which other agents reach this one, or a template. Default: `bind_addr`; if
         /// that means all addresses, the machine's
         /// only private IPv4 address.
-        advertise: Option<IpAddr> => key("advertise_addr"),
+        advertise: Option<IpAddr> => key_with("advertise_addr", |it| Some(ip(it))),
         /// Address at which other datacenters reach this agent, or a template. Default:
         /// `advertise_addr`.
-        advertise_wan: Option<IpAddr> => key("advertise_addr_wan"),
+        advertise_wan: Option<IpAddr> => key_with("advertise_addr_wan", |it| Some(ip(it))),
         /// Addresses on which DNS listens, or templates. Default: `client_addr`.
         dns_addresses: Option<Vec<IpAddr>> => key_with("addresses.dns", |it| Some(ip_list(it))),
         /// Addresses on which HTTP listens, or templates. Default: `client_addr`.
@@ -99,16 +104,6 @@ keys! {
         data_dir: Option<PathBuf> = host.data_dir.clone(),
     }
     fn new(host: &Host, node: NodeName, id: NodeId, lan: IpAddr, wan: IpAddr);
-}
-
-from_field! {
-    NodeName => |field| field.filled()?.parse("a node name as a string", str::parse),
-    NodeId => |field| field.filled()?.parse("a UUID as a string", str::parse),
-    Datacenter => |field| field.filled()?.parse("a datacenter name as a string", str::parse),
-    Meta => |field| {
-        let pairs = field.map(String::from_field)?;
-        field.accept(Self::validated(pairs))
-    },
 }
 
 impl Host {

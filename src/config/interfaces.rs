@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use itertools::Itertools as _;
 use nix::net::if_::InterfaceFlags;
 
-use crate::types;
+use herald_types as types;
 
 /// One address of one interface.
 #[derive(Clone, Debug, PartialEq, Eq)]

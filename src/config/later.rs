@@ -2,8 +2,8 @@
 //! being ignored, unless their value asks for nothing. Keys that could have no effect here
 //! are accepted with any value.
 
-use crate::document::keys::{UNSUPPORTED, asks_for_nothing};
-use crate::document::{Fields, FromField as _, Node, Problem};
+use herald_base::document::keys::{UNSUPPORTED, asks_for_nothing};
+use herald_base::document::{Fields, FromField as _, Node, Problem};
 
 /// Keys by section.
 const KEYS: [(&str, &[&str]); 12] = [

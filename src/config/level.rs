@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use crate::document::from_field;
+use herald_base::document::from_field;
 
 /// How much is logged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::Display)]

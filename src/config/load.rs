@@ -6,9 +6,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
+use herald_base::document::{Node, Place, Problem, Value};
+
 use super::error::ConfigError;
 use super::{assemble, hcl, later};
-use crate::document::{Node, Place, Problem, Value};
 
 /// Largest configuration file, in octets.
 const FILE_OCTETS_MAX: u64 = 4 * 1024 * 1024;

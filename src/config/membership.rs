@@ -6,16 +6,17 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use herald_base::document::Field;
+use herald_base::document::keys;
+use herald_base::document::keys::Keys;
+use herald_gossip::keyring::Key as GossipKey;
+use herald_gossip::pool::Target;
+use herald_gossip::{serf, swim};
+use herald_types::Network;
+
 use super::addresses::targets;
 use super::error::without_number;
 use super::identity::{Host, Identity};
-use crate::document::from_field;
-use crate::document::keys;
-use crate::document::keys::Keys;
-use crate::gossip::keyring::Key as GossipKey;
-use crate::gossip::pool::Target;
-use crate::gossip::{serf, swim};
-use crate::types::Network;
 
 keys! {
     /// The pools that an agent is in.
@@ -29,7 +30,7 @@ keys! {
         /// Key that encrypts gossip, as `herald keygen` prints it, or `@path` of a file that holds
         /// it. A keyring in `data_dir` wins over it. Default: no encryption.
         encrypt: Option<GossipKey>
-            => key::<Option<_>>("encrypt")
+            => key_with("encrypt", |it| Some(gossip_key(it)))
                 .shown_as("EncryptKey", |key| key.as_ref().map_or("", |_| "hidden").into()),
         /// Drops gossip that the agent cannot decrypt.
         verify_incoming: bool = true
@@ -127,8 +128,10 @@ fn file(host: &Host, stem: &str, kind: &str) -> Option<PathBuf> {
     Some(host.data_dir.as_ref()?.join(format!("serf/{stem}.{kind}")))
 }
 
-from_field! {
-    GossipKey => |field| field.filled()?.parse("a key as a string of base64", read_key),
+fn gossip_key(field: &mut Field<'_>) -> Option<GossipKey> {
+    field
+        .filled()?
+        .parse("a key as a string of base64", read_key)
 }
 
 /// Reads a gossip key, or with `@path` the file that holds one.

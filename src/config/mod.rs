@@ -22,7 +22,6 @@ mod memory;
 mod node_id;
 mod recursors;
 mod template;
-mod tree;
 mod warnings;
 mod written;
 
@@ -30,18 +29,25 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::activation::Sockets;
-use crate::document::keys;
-use crate::document::keys::Keys as _;
-use crate::log::FileConfig;
-use crate::rpc::Config as RpcConfig;
-use crate::tls::TlsConfig;
-use crate::types::Network;
-use crate::{api, dns, http, leader, local, metrics, watch};
+use herald_api as api;
+use herald_base::activation::Sockets;
+use herald_base::document::keys;
+use herald_base::document::keys::Keys as _;
+use herald_base::log::FileConfig;
+use herald_base::metrics;
+use herald_base::tls::TlsConfig;
+use herald_dns as dns;
+use herald_http as http;
+use herald_leader as leader;
+use herald_local as local;
+use herald_rpc::Config as RpcConfig;
+use herald_types::Network;
 
-pub use crate::document::Problem;
-pub(crate) use crate::document::nearest;
+use crate::watch;
+
 pub use error::ConfigError;
+pub use herald_base::document::Problem;
+pub(crate) use herald_base::document::nearest;
 use identity::Host;
 pub use identity::Identity;
 pub(crate) use identity::raft_directory;
@@ -74,11 +80,11 @@ keys! {
         /// The agent RPC; `None` on a client agent, which serves none.
         rpc: Option<RpcConfig> = host.rpc(identity) => part(),
         /// How servers are called.
-        calls: crate::rpc::PoolConfig,
+        calls: herald_rpc::PoolConfig,
         /// Certificates of the agent RPC, and which peers must show one. Default: no TLS.
         tls: TlsConfig => part(),
         /// How a server takes part in the log.
-        raft: crate::raft::Config = identity.raft() => part(),
+        raft: herald_raft::Config = identity.raft() => part(),
         /// The rules for voters in the cluster that it leads.
         autopilot: leader::Autopilot => part(),
         /// Reads and writes of shared state.

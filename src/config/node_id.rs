@@ -5,8 +5,9 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
+use herald_types::NodeId;
+
 use super::error::ConfigError;
-use crate::types::NodeId;
 
 /// The file that keeps it, in `data_dir`, as Consul has it.
 fn file(data_dir: &Path) -> PathBuf {

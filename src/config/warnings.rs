@@ -8,10 +8,11 @@ use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
+use herald_base::document::{Node, Problem, Value};
+use herald_local::FileDefinitions;
+use herald_types::is_dns_label;
+
 use super::{Config, Identity};
-use crate::document::{Node, Problem, Value};
-use crate::local::FileDefinitions;
-use crate::types::is_dns_label;
 
 /// The warnings about a whole configuration, which was read from `tree`; `found` were found
 /// meanwhile.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use itertools::Itertools as _;
 
-use crate::document::{Node, Value};
+use herald_base::document::{Node, Value};
 
 /// The given keys that need a restart, with their values. `Debug` leaves them out: some are secret.
 #[derive(Clone, Default, PartialEq, Eq, derive_more::Debug)]

@@ -16,15 +16,16 @@ use tokio::sync::Semaphore;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::timeout_at;
 
+use herald_base::clock;
+use herald_base::metrics::{Metrics, figures};
+use herald_base::task::Tasks;
+use herald_client::http::{HttpClient, RequestError};
+use herald_client::kv::{Condition, KvClient};
+use herald_health::subprocess::{Program, Step, shell};
+use herald_local::events::Events;
+use herald_types::NodeName;
+
 use super::{Address, Job, Reply};
-use crate::client::http::{HttpClient, RequestError};
-use crate::client::kv::{Condition, KvClient};
-use crate::clock;
-use crate::events::Events;
-use crate::metrics::{Metrics, figures};
-use crate::program::{Program, Step, shell};
-use crate::task::Tasks;
-use crate::types::NodeName;
 
 /// Most jobs at a time; further ones get no acknowledgement.
 const JOBS_MAX: usize = 16;

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use herald_base::document::{Field, Fields, Value, headers};
+use herald_health::subprocess::shell;
+use herald_health::{Http, Settings};
+
 use super::handler::Handler;
 use super::subject::{Selection, Subject};
-use crate::document::{Field, Fields, Value, headers};
-use crate::health::{Http, Settings};
-use crate::program::shell;
 
 /// Most watches of one agent.
 const WATCHES_MAX: usize = 1_024;

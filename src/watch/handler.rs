@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use herald_health::subprocess::Program;
+use herald_health::{Http, Runner};
+
 use super::view::{Change, INDEX_VARIABLE};
-use crate::health::{Http, Runner};
-use crate::program::Program;
 
 /// Most octets of a program's output that reach the log.
 const OUTPUT_OCTETS_MAX: usize = 4_096;

@@ -19,10 +19,10 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::client::http::HttpClient;
-use crate::health::{Runner, RunnerConfig};
-use crate::metrics::{Metrics, figures, set_count};
-use crate::task::Tasks;
+use herald_base::metrics::{Metrics, figures, set_count};
+use herald_base::task::Tasks;
+use herald_client::http::HttpClient;
+use herald_health::{Runner, RunnerConfig};
 
 pub use definition::Definition;
 pub(crate) use subject::{ReadError, Selection, Subject};

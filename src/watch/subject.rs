@@ -7,8 +7,8 @@ use serde::Serialize;
 use serde_json::ser::{PrettyFormatter, Serializer};
 use serde_json::value::RawValue;
 
-use crate::client::http::{HttpClient, Method, RequestError, encode, with_query};
-use crate::client::kv::{Entry, Indexed, KvClient, LongPoll};
+use herald_client::http::{HttpClient, Method, RequestError, encode, with_query};
+use herald_client::kv::{Entry, Indexed, KvClient, LongPoll};
 
 /// How long an agent may hold back an answer.
 const WAIT: Duration = Duration::from_secs(300);

@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use serde_json::value::RawValue;
 
+use herald_client::http::HttpClient;
+use herald_client::kv::Indexed;
+
 use super::subject::{ReadError, Subject};
-use crate::client::http::HttpClient;
-use crate::client::kv::Indexed;
 
 /// The variable in which a program finds the index of its input.
 pub(crate) const INDEX_VARIABLE: &str = "CONSUL_INDEX";

@@ -7,17 +7,18 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use data_encoding::HEXLOWER;
-use herald::gossip::actions::Actions;
-use herald::gossip::admission::Open;
-use herald::gossip::keyring::{Key, Keyring};
-use herald::gossip::serf::{self, Input, Own, SavedState, Serf, Tags};
-use herald::gossip::swim;
-use herald::gossip::wire::{
+use serde_json::Value;
+use stats_alloc::{Region, Stats};
+
+use herald_gossip::actions::Actions;
+use herald_gossip::admission::Open;
+use herald_gossip::keyring::{Key, Keyring};
+use herald_gossip::serf::{self, Input, Own, SavedState, Serf, Tags};
+use herald_gossip::swim;
+use herald_gossip::wire::{
     Ack, Alive, Assembler, Codec, Message, Ping, Settings, Source, StreamMessage, Versions,
     append_compound,
 };
-use serde_json::Value;
-use stats_alloc::{Region, Stats};
 
 use super::ALLOCATOR;
 

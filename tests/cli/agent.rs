@@ -5,13 +5,14 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use herald::client::Transport;
-use herald::client::dns::{self, Question};
-use herald_testkit::Directory;
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::TcpStream;
 use tokio::process::{Child, ChildStdout};
+
+use herald_client::Transport;
+use herald_client::dns::{self, Question};
+use herald_testkit::Directory;
 
 use super::{LIMIT, ask, command, finish, herald, program, signal};
 use crate::support::agent::TestAgent;
@@ -363,7 +364,7 @@ impl Running {
 
     /// Waits for its end, and returns the same.
     pub(crate) async fn ended(mut self) -> (i32, Duration, Vec<String>) {
-        let started = herald::clock::monotonic();
+        let started = herald_base::clock::monotonic();
         let status = tokio::time::timeout(LIMIT, self.child.wait()).await;
         let status = status.expect("the agent ends in time").unwrap();
         let elapsed = started.elapsed();

@@ -2,11 +2,12 @@
 
 use std::process::Stdio;
 
-use herald_testkit::Directory;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::Child;
 use tokio::time::timeout;
+
+use herald_testkit::Directory;
 
 use super::agent::Running;
 use super::{LIMIT, ask, command, finish, herald, program, signal};

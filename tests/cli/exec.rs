@@ -4,8 +4,9 @@ use std::fs::File;
 use std::path::Path;
 use std::process::Stdio;
 
-use herald_testkit::Directory;
 use tokio::process::Command;
+
+use herald_testkit::Directory;
 
 use super::{Finished, ask, command, finish, herald, program, signal};
 use crate::support::agent::TestAgent;

@@ -2,8 +2,9 @@
 
 use std::fs::File;
 
-use herald_testkit::Directory;
 use serde_json::{Value, json};
+
+use herald_testkit::Directory;
 
 use super::{ask, command, finish, herald, program};
 use crate::support::agent::TestAgent;

@@ -6,13 +6,14 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use herald::client::http::HttpClient;
-use herald::client::session::{Behavior, SessionClient, SessionLoss};
-use herald_testkit::Directory;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
+
+use herald_client::http::HttpClient;
+use herald_client::session::{Behavior, SessionClient, SessionLoss};
+use herald_testkit::Directory;
 
 use super::{Finished, LIMIT, ask, command, finish, program, signal};
 use crate::support::agent::TestAgent;

@@ -146,7 +146,7 @@ async fn keyring_reads_keys_from_files() {
 #[tokio::test]
 async fn a_lone_agent_leaves_without_waiting_for_others() {
     let agent = Running::start(program(), &["-dev"]).await;
-    let start = herald::clock::monotonic();
+    let start = herald_base::clock::monotonic();
     assert_eq!(
         put(http_address(&agent), "/v1/agent/leave", "")
             .await

@@ -2,8 +2,9 @@
 
 use std::net::SocketAddr;
 
-use herald_testkit::Directory;
 use serde_json::json;
+
+use herald_testkit::Directory;
 
 use super::{ask, herald};
 use crate::support::agent::TestAgent;

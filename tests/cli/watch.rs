@@ -2,9 +2,10 @@
 
 use std::process::Stdio;
 
-use herald_testkit::Directory;
 use serde_json::json;
 use tokio::process::Child;
+
+use herald_testkit::Directory;
 
 use super::{LIMIT, ask, command, herald, program, signal};
 use crate::support::agent::TestAgent;

@@ -2,8 +2,9 @@
 
 use std::net::Ipv4Addr;
 
-use herald_testkit::Directory;
 use serde_json::json;
+
+use herald_testkit::Directory;
 
 use crate::support::cluster::{PATIENT, Server, TestCluster, within};
 use crate::support::load::Load;

@@ -2,8 +2,9 @@
 
 use std::net::Ipv4Addr;
 
-use herald::client::http::Method;
 use serde_json::{Value, json};
+
+use herald_client::http::Method;
 
 use crate::support::cluster::{Server, TestCluster, within};
 use crate::support::load::Load;

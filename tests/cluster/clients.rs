@@ -3,8 +3,9 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use herald::clock;
 use serde_json::json;
+
+use herald_base::clock;
 
 use crate::support::cluster::{Server, TestCluster, within};
 use crate::support::load::Load;

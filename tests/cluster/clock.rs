@@ -2,8 +2,9 @@
 
 use std::path::Path;
 
-use herald::clock;
 use serde_json::{Value, json};
+
+use herald_base::clock;
 
 use crate::support::cluster::{Server, TestCluster, within};
 use crate::support::load::Load;

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::cli::herald;
-use crate::console::{column, instance};
+use crate::http::console::{column, instance};
 use crate::support::cluster::{Server, TestCluster, within};
 
 async fn history(agent: &Server, query: &str) -> Value {

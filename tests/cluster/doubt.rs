@@ -3,9 +3,10 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use herald::clock;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
+
+use herald_base::clock;
 
 use crate::support::cluster::{PATIENT, Server, TestCluster, within};
 use crate::support::network::{Cut, Network};

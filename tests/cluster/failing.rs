@@ -3,10 +3,11 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use herald::client::http::{Method, RequestError};
-use herald::clock;
 use nix::sys::signal::Signal;
 use serde_json::Value;
+
+use herald_base::clock;
+use herald_client::http::{Method, RequestError};
 
 use crate::support::cluster::{Server, TestCluster, within};
 use crate::support::load::Load;

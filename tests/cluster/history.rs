@@ -18,12 +18,13 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use herald::client::http::{HttpClient, RequestError};
-use herald::clock;
 use nix::sys::signal::Signal;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
+
+use herald_base::clock;
+use herald_client::http::{HttpClient, RequestError};
 
 use super::locks::{self, Locks};
 use super::watchers::Watchers;

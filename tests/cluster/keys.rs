@@ -3,10 +3,11 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use herald::clock;
 use serde_json::json;
 
-use crate::keys::{acquires, on_key, said, send, session, transact};
+use herald_base::clock;
+
+use crate::kv::{acquires, on_key, said, send, session, transact};
 use crate::support::cluster::{Server, TestCluster, within};
 
 fn at(server: &Server) -> SocketAddr {

@@ -4,8 +4,9 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use herald::clock;
 use serde_json::json;
+
+use herald_base::clock;
 
 use crate::support::cluster::{Server, TestCluster, within};
 use crate::support::load::Load;

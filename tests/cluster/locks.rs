@@ -9,13 +9,14 @@ use std::net::Ipv4Addr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use herald::client::http::{HttpClient, Method, RequestError};
-use herald::clock;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use serde_json::{Value, json};
 use todc_utils::{Action, History, Specification, WGLChecker};
 use tokio::time::Instant;
+
+use herald_base::clock;
+use herald_client::http::{HttpClient, Method, RequestError};
 
 /// The node of all sessions, which has no agent.
 pub(super) const NODE: &str = "node-locks";

@@ -2,10 +2,11 @@
 
 use std::net::SocketAddr;
 
-use herald_testkit::Signal;
 use hyper::Method;
 use hyper::body::Bytes;
 use serde_json::{Value, json};
+
+use herald_testkit::Signal;
 
 use crate::cli::lock::{Contender, HOLD};
 use crate::cli::program;

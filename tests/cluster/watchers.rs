@@ -8,11 +8,12 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use herald::client::http::{HttpClient, Method, RequestError};
-use herald::clock;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
+
+use herald_base::clock;
+use herald_client::http::{HttpClient, Method, RequestError};
 
 use crate::support::cluster::{PATIENT, Server, TestCluster, within};
 use crate::support::network::{Cut, Network};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use herald::client::http::Method;
+use herald_client::http::Method;
 
 use super::*;
 

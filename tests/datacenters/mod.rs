@@ -6,9 +6,10 @@ mod failover;
 mod pool;
 mod trouble;
 
-use herald::client::dig;
-use herald::client::dns::Answer;
 use serde_json::{Value, json};
+
+use herald_client::dig;
+use herald_client::dns::Answer;
 
 use crate::support::cluster::{Server, TestCluster, within};
 

@@ -190,7 +190,7 @@ async fn saved_members_expire_and_a_file_without_tags_still_names_its_datacenter
     let saved = |datacenter: &str, hours: u64| {
         let member = json!({"address": "127.0.0.1:1", "tags": {"dc": datacenter},
             "versions": [1, 5, 2, 2, 5, 4],
-            "failed_at": herald::clock::since_epoch().as_secs() - hours * 3_600});
+            "failed_at": herald_base::clock::since_epoch().as_secs() - hours * 3_600});
         format!("member: {}\n", json!([format!("s.{datacenter}"), member]))
     };
     let lines = [

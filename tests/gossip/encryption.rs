@@ -1,8 +1,8 @@
 //! Pools with keys.
 
-use herald::gossip::keyring::{Key, Keyring};
-use herald::gossip::pool::KeyReport;
-use herald::gossip::serf::KeyOperation;
+use herald_gossip::keyring::{Key, Keyring};
+use herald_gossip::pool::KeyReport;
+use herald_gossip::serf::KeyOperation;
 use herald_testkit::Directory;
 
 use super::{Node, connect, setup};

@@ -1,6 +1,6 @@
 //! User events.
 
-use herald::gossip::serf::UserEvent;
+use herald_gossip::serf::UserEvent;
 
 use super::Node;
 

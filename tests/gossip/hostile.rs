@@ -3,9 +3,10 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use herald::types::MemberStatus::Alive;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
+
+use herald_types::MemberStatus::Alive;
 
 use super::{Node, setup};
 use crate::support::eventually;

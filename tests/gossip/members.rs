@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use herald::gossip::admission::{Admission, Candidate, Lan, Refusal};
-use herald::gossip::pool::{JoinFailure, retry_join};
-use herald::gossip::tags::{Agent, AgentServer};
-use herald::types::MemberStatus::{Alive, Failed, Left, None as Unknown};
-use herald::types::NodeId;
+use herald_gossip::admission::{Admission, Candidate, Lan, Refusal};
+use herald_gossip::pool::{JoinFailure, retry_join};
+use herald_gossip::tags::{Agent, AgentServer};
+use herald_types::MemberStatus::{Alive, Failed, Left, None as Unknown};
+use herald_types::NodeId;
 
 use super::{Node, setup, tags};
 use crate::support::agent::LIMIT;

@@ -6,19 +6,20 @@ mod hostile;
 mod members;
 mod serf_agent;
 mod snapshots;
+mod vectors;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use herald::gossip::admission::{Admission, Open};
-use herald::gossip::keyring::Keyring;
-use herald::gossip::pool::{Config, Pool, Scope, StartError};
-use herald::gossip::serf::{self, Own, Tags};
-use herald::gossip::{swim, wire};
-use herald::metrics::Metrics;
-use herald::task::Tasks;
-use herald::types::MemberStatus;
+use herald_base::metrics::Metrics;
+use herald_base::task::Tasks;
+use herald_gossip::admission::{Admission, Open};
+use herald_gossip::keyring::Keyring;
+use herald_gossip::pool::{Config, Pool, Scope, StartError};
+use herald_gossip::serf::{self, Own, Tags};
+use herald_gossip::{swim, wire};
+use herald_types::MemberStatus;
 
 use crate::support::eventually;
 

@@ -4,11 +4,12 @@ use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::process::Output;
 use std::time::Duration;
 
-use herald::gossip::keyring::{Key, Keyring};
-use herald::gossip::serf::KeyOperation;
-use herald::types::MemberStatus::{Alive, Failed, Left};
-use herald_testkit::{Directory, Process};
 use serde_json::Value;
+
+use herald_gossip::keyring::{Key, Keyring};
+use herald_gossip::serf::KeyOperation;
+use herald_testkit::{Directory, Process};
+use herald_types::MemberStatus::{Alive, Failed, Left};
 
 use super::{Node, setup};
 

@@ -2,8 +2,8 @@
 
 use std::net::SocketAddr;
 
-use herald::types::MemberStatus::{Alive, Failed, Left};
 use herald_testkit::Directory;
+use herald_types::MemberStatus::{Alive, Failed, Left};
 
 use super::{Node, setup};
 use crate::support::eventually;

@@ -5,15 +5,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use herald::api::{self, Api};
-use herald::health::{Mechanism, Settings};
-use herald::local::{self, CheckDefinition, Limits, Local};
-use herald::metrics::Metrics;
-use herald::raft;
-use herald::store;
-use herald::task::Tasks;
-use herald::types::{Meta, NodeId, Status};
 use tokio::io::AsyncReadExt as _;
+
+use herald_api::{self as api, Api};
+use herald_base::metrics::Metrics;
+use herald_base::task::Tasks;
+use herald_health::{Mechanism, Settings};
+use herald_local::{self as local, CheckDefinition, Limits, Local};
+use herald_raft as raft;
+use herald_store as store;
+use herald_types::{Meta, NodeId, Status};
 
 use crate::support::eventually;
 use crate::support::peers::{Peer, answer, nobody};
@@ -36,7 +37,7 @@ impl Node {
             wait_default: Duration::from_secs(300),
             wait_max: Duration::from_secs(600),
             translate_wan_addrs: false,
-            limits: herald::api::Limits::default(),
+            limits: herald_api::Limits::default(),
         };
         let (id, name) = (NodeId::random(), "n1".parse().unwrap());
         let loopback = [127, 0, 0, 1].into();

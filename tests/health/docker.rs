@@ -5,12 +5,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use herald::health::{Report, RunnerConfig, Settings};
-use herald::task::Tasks;
-use herald::types::Status;
-use herald_testkit::Directory;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::UnixListener;
+
+use herald_base::task::Tasks;
+use herald_health::{Report, RunnerConfig, Settings};
+use herald_testkit::Directory;
+use herald_types::Status;
 
 use super::{assert_critical, run_with, said, settings};
 use crate::support::peers::{answer, read_request};

@@ -3,9 +3,10 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use herald::health::{Report, Roots, RunnerConfig, Settings};
-use herald::types::Status;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+use herald_health::{Report, Roots, RunnerConfig, Settings};
+use herald_types::Status;
 
 use super::{assert_critical, run, run_with, said, settings};
 use crate::support::peers::{Identity, Peer, answer, nobody, read_request, redirect};

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use herald::health::{Roots, RunnerConfig, Settings};
-use herald::types::Status;
 use hyper::body::Bytes;
 use hyper::{HeaderMap, Request, Response};
 use tokio::io::AsyncReadExt as _;
+
+use herald_health::{Roots, RunnerConfig, Settings};
+use herald_types::Status;
 
 use super::{assert_critical, run, run_with, said, settings};
 use crate::support::peers::{Accepted, Identity, Peer, answer, nobody};

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use herald::health::Settings;
-use herald::types::Status;
 use tokio::net::UdpSocket;
+
+use herald_health::Settings;
+use herald_types::Status;
 
 use super::{assert_critical, run, said, settings};
 use crate::support::peers::{Peer, nobody};

@@ -4,10 +4,11 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use herald::health::Settings;
-use herald::types::Status;
-use herald_testkit::Directory;
 use serde_json::json;
+
+use herald_health::Settings;
+use herald_testkit::Directory;
+use herald_types::Status;
 
 use super::{assert_critical, run, said, settings};
 use crate::cli::agent::Running;

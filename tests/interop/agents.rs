@@ -7,10 +7,11 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use herald::client::Transport;
-use herald::client::dns::{Answer, Question, ask};
-use herald_testkit::{Directory, Process};
 use serde_json::{Value, json};
+
+use herald_client::Transport;
+use herald_client::dns::{Answer, Question, ask};
+use herald_testkit::{Directory, Process};
 
 use crate::cli::{Finished, command, finish, program};
 use crate::support::http::{self, Reply};

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::agents::{HttpAgent, Role, sees};
-use crate::console::instance;
+use crate::http::console::instance;
 use crate::support::eventually;
 use crate::support::http::Reply;
 use crate::support::loopback;

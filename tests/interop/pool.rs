@@ -4,14 +4,15 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use herald::clock;
-use herald::metrics::Metrics;
-use herald::msgpack::{Reader, Writer};
-use herald::rpc::{CallError, Pool, PoolConfig};
-use herald::task::Tasks;
-use herald::tls::{Tls, TlsConfig};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
+
+use herald_base::clock;
+use herald_base::metrics::Metrics;
+use herald_base::msgpack::{Reader, Writer};
+use herald_base::task::Tasks;
+use herald_base::tls::{Tls, TlsConfig};
+use herald_rpc::{CallError, Pool, PoolConfig};
 
 use super::agents::{HttpAgent, Role};
 use crate::support::front::Authority;

@@ -126,11 +126,11 @@ impl Pair {
 
     /// Waits until both give the same answer to a read: status, body, and index if it has one.
     async fn agree(&self, path: &str) -> Reply {
-        let limit = herald::clock::now() + Duration::from_secs(10);
+        let limit = herald_base::clock::now() + Duration::from_secs(10);
         loop {
             let theirs = self.server.get(path).await;
             let ours = self.agent.get(path).await;
-            if seen(&ours) == seen(&theirs) || herald::clock::now() > limit {
+            if seen(&ours) == seen(&theirs) || herald_base::clock::now() > limit {
                 assert_eq!(seen(&ours), seen(&theirs), "{path}");
                 return ours;
             }
@@ -157,12 +157,12 @@ async fn resolves(agent: &HttpAgent, question: &str, expected: &[&str]) {
 
 /// Waits until `agent` answers with this code and these data.
 async fn answers(agent: &HttpAgent, question: &str, code: &str, expected: &[&str]) {
-    let limit = herald::clock::now() + Duration::from_secs(15);
+    let limit = herald_base::clock::now() + Duration::from_secs(15);
     loop {
         let answer = agent.ask(question).await;
         let have = (format!("{:?}", answer.code()), answer.data());
         let fits = have.0 == code && have.1 == expected;
-        if fits || herald::clock::now() > limit {
+        if fits || herald_base::clock::now() > limit {
             assert_eq!(have.0, code, "{question}: {:?}", have.1);
             assert_eq!(have.1, expected, "{question}");
             return;

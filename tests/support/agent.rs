@@ -4,15 +4,16 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use herald::agent::{Agent, StartError};
-use herald::client::Transport;
-use herald::client::dns::{Answer, Question, ask};
-use herald::client::http::HttpClient;
-use herald::config::{Config, Flags, Setting, SettingValue};
-use herald::gossip::serf::UserEvent;
-use herald_testkit::Directory;
 use serde_json::Value;
 use tokio::sync::broadcast;
+
+use herald::agent::{Agent, StartError};
+use herald::config::{Config, Flags, Setting, SettingValue};
+use herald_client::Transport;
+use herald_client::dns::{Answer, Question, ask};
+use herald_client::http::HttpClient;
+use herald_gossip::serf::UserEvent;
+use herald_testkit::Directory;
 
 use super::eventually;
 use super::http::get;

@@ -9,13 +9,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use herald::client::dns::{Answer, Question, ask};
-use herald::client::http::{HttpClient, RequestError};
-use herald::client::{Transport, dig};
-use herald_testkit::{Directory, Process, Signal};
 use hyper::Method;
 use hyper::body::Bytes;
 use serde_json::{Value, json};
+
+use herald_client::dns::{Answer, Question, ask};
+use herald_client::http::{HttpClient, RequestError};
+use herald_client::{Transport, dig};
+use herald_testkit::{Directory, Process, Signal};
 
 use super::loopback;
 

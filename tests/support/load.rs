@@ -18,11 +18,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use herald::client::Transport;
-use herald::client::dns::{Answer, AskError, Question, ask};
-use herald::client::http::{HttpClient, Method, RequestError};
-use herald::task::Tasks;
 use serde_json::{Value, json};
+
+use herald_base::task::Tasks;
+use herald_client::Transport;
+use herald_client::dns::{Answer, AskError, Question, ask};
+use herald_client::http::{HttpClient, Method, RequestError};
 
 use super::cluster::{TestCluster, within};
 

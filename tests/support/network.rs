@@ -5,8 +5,9 @@
 use std::fs::File;
 use std::net::Ipv4Addr;
 
-use herald_testkit::Directory;
 use nix::sched::{CloneFlags, setns};
+
+use herald_testkit::Directory;
 
 use super::cluster::{QUICK, Server, TestCluster};
 

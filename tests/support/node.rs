@@ -5,19 +5,25 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use herald::api::{self, Api};
-use herald::control::{Control, Description, LeaveError, LeaveFuture, ReloadError, ReloadFuture};
-use herald::gossip::serf::UserEvent;
-use herald::gossip::tags;
-use herald::log::Monitor;
-use herald::metrics::Metrics;
-use herald::store;
-use herald::store::Reader;
-use herald::task::Tasks;
-use herald::types::{Member, MemberStatus, Meta, NodeId};
-use herald::{events, http, leader, local, raft};
 use serde_json::Value;
 use tokio::sync::broadcast;
+
+use herald_api::{self as api, Api};
+use herald_base::log::Monitor;
+use herald_base::metrics::Metrics;
+use herald_base::task::Tasks;
+use herald_gossip::serf::UserEvent;
+use herald_gossip::tags;
+use herald_http as http;
+use herald_http::control::{
+    Control, Description, LeaveError, LeaveFuture, ReloadError, ReloadFuture,
+};
+use herald_leader as leader;
+use herald_local::{self as local, events};
+use herald_raft as raft;
+use herald_store as store;
+use herald_store::Reader;
+use herald_types::{Member, MemberStatus, Meta, NodeId};
 
 use super::http::{Reply, get, put};
 
@@ -76,7 +82,7 @@ impl Control for NodeControl {
 }
 
 /// A pool of one: a server at `node`.
-fn members(node: &herald::types::Node) -> Arc<[Member]> {
+fn members(node: &herald_types::Node) -> Arc<[Member]> {
     let agent = tags::Agent {
         node: node.name.clone(),
         id: node.id.unwrap_or_else(NodeId::random),
@@ -103,7 +109,7 @@ fn members(node: &herald::types::Node) -> Arc<[Member]> {
 }
 
 /// Keeps the catalog in line with the members, as a server does.
-fn start_duties(node: &herald::types::Node, reader: &Reader, proposer: &raft::Raft, tasks: &Tasks) {
+fn start_duties(node: &herald_types::Node, reader: &Reader, proposer: &raft::Raft, tasks: &Tasks) {
     let config = leader::Config {
         node: node.clone(),
         datacenter: "dc1".parse().unwrap(),
@@ -124,7 +130,7 @@ impl Node {
             wait_default: Duration::from_secs(300),
             wait_max: Duration::from_secs(600),
             translate_wan_addrs: false,
-            limits: herald::api::Limits::default(),
+            limits: herald_api::Limits::default(),
         };
         let api = Api::new(bounds, reader.clone(), proposer.clone());
         let (id, name) = (NodeId::random(), "n1".parse().unwrap());
@@ -211,7 +217,7 @@ impl Drop for Node {
     }
 }
 
-fn describe(node: &herald::types::Node) -> Description {
+fn describe(node: &herald_types::Node) -> Description {
     Description {
         node: node.name.clone(),
         node_id: node.id.unwrap(),

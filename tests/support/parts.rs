@@ -5,17 +5,22 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use herald::api::{self, AllowAll, Api, Authorizer};
-use herald::control::{Control, Description, LeaveError, LeaveFuture, ReloadError, ReloadFuture};
-use herald::gossip::membership::Membership;
-use herald::gossip::serf::UserEvent;
-use herald::log::Monitor;
-use herald::metrics::Metrics;
-use herald::store;
-use herald::task::Tasks;
-use herald::types::{Member, MemberStatus, Meta, NodeId};
-use herald::{events, http, local, raft};
 use tokio::sync::broadcast;
+
+use herald_api::{self as api, AllowAll, Api, Authorizer};
+use herald_base::log::Monitor;
+use herald_base::metrics::Metrics;
+use herald_base::task::Tasks;
+use herald_gossip::membership::Membership;
+use herald_gossip::serf::UserEvent;
+use herald_http as http;
+use herald_http::control::{
+    Control, Description, LeaveError, LeaveFuture, ReloadError, ReloadFuture,
+};
+use herald_local::{self as local, events};
+use herald_raft as raft;
+use herald_store as store;
+use herald_types::{Member, MemberStatus, Meta, NodeId};
 
 /// A running API with an empty catalog.
 pub(crate) struct Parts {
@@ -130,7 +135,7 @@ impl Parts {
             wait_default: Duration::from_secs(300),
             wait_max: Duration::from_secs(600),
             translate_wan_addrs: false,
-            limits: herald::api::Limits::default(),
+            limits: herald_api::Limits::default(),
         };
         let description = Description {
             node: "n1".parse().unwrap(),

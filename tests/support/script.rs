@@ -2,10 +2,11 @@
 
 use std::net::SocketAddr;
 
-use herald::task::Tasks;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
+
+use herald_base::task::Tasks;
 
 /// Most requests that wait to be looked at.
 const REQUESTS_MAX: usize = 64;

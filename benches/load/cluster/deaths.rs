@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
-use herald::clock::monotonic;
-use herald_testkit::Signal;
 use itertools::Itertools;
 use tokio::time::sleep;
+
+use herald_base::clock::monotonic;
+use herald_testkit::Signal;
 
 use super::{Cluster, client_name, detection};
 use crate::agent::Agent;

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
-use herald::clock::monotonic;
 use itertools::Itertools;
+
+use herald_base::clock::monotonic;
 
 use crate::agent::{Agent, Launch};
 use crate::bench::{Bench, Program, require};

@@ -1,8 +1,9 @@
 //! The bytes on port 8300 for reads at a client agent that select ten instances of a large service.
 
 use anyhow::{Result, ensure};
-use herald::clock::monotonic;
 use serde_json::json;
+
+use herald_base::clock::monotonic;
 
 use super::Cluster;
 use super::traffic::Traffic;

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use futures_util::future::try_join_all;
-use herald::clock::monotonic;
 use tokio::time::sleep;
+
+use herald_base::clock::monotonic;
 
 use super::Cluster;
 use super::traffic::Traffic;

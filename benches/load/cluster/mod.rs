@@ -19,9 +19,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
-use herald_testkit::Signal;
 use itertools::Itertools;
 use serde_json::json;
+
+use herald_testkit::Signal;
 
 use crate::agent::{Agent, Launch};
 use crate::bench::{Bench, Program, size};

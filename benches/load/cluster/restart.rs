@@ -5,8 +5,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use herald::clock::monotonic;
 use serde_json::json;
+
+use herald_base::clock::monotonic;
 
 use crate::agent::{Agent, Launch, count_addresses};
 use crate::bench::{Bench, size};

@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use herald::clock::monotonic;
+
+use herald_base::clock::monotonic;
 
 use super::Cluster;
 use crate::bench::{Bench, Program, size};

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use anyhow::Result;
 use futures_util::future::try_join_all;
-use herald::clock::monotonic;
+
+use herald_base::clock::monotonic;
 
 use super::registrations::register;
 use super::{Cluster, node_count};

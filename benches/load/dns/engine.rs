@@ -10,15 +10,18 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use herald::clock::monotonic;
-use herald::dns::{self, Config, Handle, Handler, ReceivedQuery, Reply, Responder, StaticZones};
-use herald::metrics::Metrics;
-use herald::store::{Reader, Writer, open_server};
-use herald::task::Tasks;
-use herald::types::Status;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+
+use herald_base::clock::monotonic;
+use herald_base::metrics::Metrics;
+use herald_base::task::Tasks;
+use herald_dns::{
+    self as dns, Config, Handle, Handler, ReceivedQuery, Reply, Responder, StaticZones,
+};
+use herald_store::{Reader, Writer, open_server};
+use herald_types::Status;
 
 use crate::bench::Bench;
 use crate::daemon::{Daemon, taskset};

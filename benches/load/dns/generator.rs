@@ -11,7 +11,6 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use herald::clock::{monotonic, since_epoch};
 use hickory_proto::rr::RecordType;
 use nix::cmsg_space;
 use nix::sys::socket::{
@@ -19,6 +18,8 @@ use nix::sys::socket::{
     recvmmsg, sendmsg, setsockopt, sockopt,
 };
 use nix::sys::time::TimeSpec;
+
+use herald_base::clock::{monotonic, since_epoch};
 
 use crate::stats::{Latencies, per_second};
 use crate::time::scaled;

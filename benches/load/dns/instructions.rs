@@ -8,8 +8,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use herald::client::Transport;
-use herald::client::dns::{Question, ask};
+
+use herald_client::Transport;
+use herald_client::dns::{Question, ask};
 
 use super::engine::{Engine, Mode};
 use crate::bench::{Bench, require, size};

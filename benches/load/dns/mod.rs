@@ -14,7 +14,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use herald::clock::monotonic;
+
+use herald_base::clock::monotonic;
 
 use self::generator::Generator;
 use crate::daemon::{number_after, output};

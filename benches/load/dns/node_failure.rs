@@ -6,7 +6,8 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use herald::clock::monotonic;
+
+use herald_base::clock::monotonic;
 
 use super::engine::{Engine, Mode};
 use super::generator::{Counts, Generator};

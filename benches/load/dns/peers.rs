@@ -6,11 +6,12 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use herald::client::Transport;
-use herald::client::dns::{Question, ask};
-use herald_testkit::cpu_time;
 use itertools::Itertools;
 use serde_json::json;
+
+use herald_client::Transport;
+use herald_client::dns::{Question, ask};
+use herald_testkit::cpu_time;
 
 use super::engine::{Engine, Mode};
 use super::{Cost, Load, QUESTION};

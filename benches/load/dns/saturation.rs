@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
+
 use herald_testkit::Signal;
 
 use super::QUESTION;

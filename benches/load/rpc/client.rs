@@ -4,10 +4,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use herald::metrics::Metrics;
-use herald::msgpack::{Reader, Writer};
-use herald::rpc::{Pool, PoolConfig};
-use herald::task::Tasks;
+
+use herald_base::metrics::Metrics;
+use herald_base::msgpack::{Reader, Writer};
+use herald_base::task::Tasks;
+use herald_rpc::{Pool, PoolConfig};
 
 use crate::time::scaled;
 
@@ -125,7 +126,7 @@ impl Session {
     }
 
     async fn call(&self, method: &str, body: &[u8], timeout: Duration) -> Result<Vec<u8>> {
-        let deadline = herald::clock::now() + scaled(timeout);
+        let deadline = herald_base::clock::now() + scaled(timeout);
         let response = self.pool.call(self.server, method, body, deadline).await;
         response.with_context(|| format!("{method} at {}", self.server))
     }

@@ -7,10 +7,11 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
-use herald::clock::monotonic;
-use herald::task::Tasks;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
+
+use herald_base::clock::monotonic;
+use herald_base::task::Tasks;
 
 use self::client::Session;
 use crate::agent::{Agent, Launch};

@@ -23,12 +23,12 @@ use std::alloc::System;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use herald::clock;
-use herald::gossip::swim::Config;
-use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
-
 use network::{META_OCTETS, Network, Traffic};
 use properties::{Property, Run};
+use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
+
+use herald_base::clock;
+use herald_gossip::swim::Config;
 
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use herald::gossip::swim::{Bounds, Config};
 use rand::RngExt;
+
+use herald_gossip::swim::{Bounds, Config};
 
 use super::network::{CALM, Conditions, Network};
 

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use herald::gossip::swim::{Config, Verdict};
 use rand::RngExt;
+
+use herald_gossip::swim::{Config, Verdict};
 
 use super::network::{Conditions, META_OCTETS, Network, SERVERS, Traffic, name_of};
 

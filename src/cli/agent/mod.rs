@@ -14,12 +14,12 @@ pub(super) use options::Options;
 use options::setting;
 
 use super::{Exit, environment, explain, flags, print};
-use crate::activation::Sockets;
 use crate::agent::logging::{self, Gate};
 use crate::agent::{Agent, End, GREETING, banner};
-use crate::clock;
 use crate::config::{Config, Flags, Leave, Setting, SettingValue};
-use crate::log::optional;
+use herald_base::activation::Sockets;
+use herald_base::clock;
+use herald_base::log::optional;
 
 /// A further signal within this time belongs to the first: `timeout` and terminals signal a program
 /// and then its whole group.

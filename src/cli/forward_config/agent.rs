@@ -7,10 +7,11 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use itertools::Itertools as _;
 use serde::Deserialize;
 
+use herald_base::document::parse_domain;
+use herald_client::http::HttpAddress;
+
 use crate::cli::block_on;
 use crate::cli::connection::Connection;
-use crate::client::http::HttpAddress;
-use crate::document::parse_domain;
 
 /// The agent as `/v1/agent/self` describes it.
 #[derive(Deserialize)]

@@ -19,12 +19,13 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use clap::ValueEnum as _;
 use itertools::Itertools;
 
+use herald_base::document::{parse_domain, parse_name_server, parse_tsig_secret};
+use herald_types::Network;
+
 use self::secondary::{Key, Primaries, Secondary};
 use self::snippets::{Forwarding, Resolver};
 use super::connection::Connection;
 use super::{Exit, flags, print};
-use crate::document::{parse_domain, parse_name_server, parse_tsig_secret};
-use crate::types::Network;
 
 /// The port of `-dns-addr` where it names none.
 const PORT: u16 = 8600;

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use anyhow::{Result, ensure};
 use itertools::Itertools;
 
-use crate::types::Network;
+use herald_types::Network;
 
 /// Reads the value of `-reverse`.
 pub(super) fn parse_network(text: &str) -> Result<Network> {

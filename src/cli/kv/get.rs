@@ -3,9 +3,10 @@
 use anyhow::{Context, Result, ensure};
 use data_encoding::BASE64;
 
+use herald_client::kv::Entry;
+
 use super::shared::{MISSING_KEY, READ_FAILED, Store, key_argument, print_line};
 use crate::cli::{Exit, block_on, flags};
-use crate::client::kv::Entry;
 
 /// Shows the value of a key, and fails if there is no such key. With -recurse or -keys it shows all
 /// keys that start with a prefix.

@@ -2,9 +2,10 @@
 
 use anyhow::{Context, Result, bail, ensure};
 
+use herald_client::kv::Condition;
+
 use super::shared::{MISSING_KEY, Store, decode, load, print_line, validate_key};
 use crate::cli::{Exit, block_on, flags};
-use crate::client::kv::Condition;
 
 const WRITE_FAILED: &str = "Error! Failed writing data";
 

@@ -5,9 +5,10 @@ use std::io::{self, IsTerminal as _, Read as _, Write as _};
 use anyhow::{Context, Result, bail, ensure};
 use data_encoding::{BASE64, DecodeError};
 
+use herald_client::kv::KvClient;
+
 use crate::cli::connection::{Connection, ServerRead};
 use crate::cli::text::escape_lines;
-use crate::client::kv::KvClient;
 
 pub(super) const MISSING_KEY: &str = "Error! Missing KEY argument";
 pub(super) const READ_FAILED: &str = "Error querying agent";

@@ -5,9 +5,10 @@ use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 use serde_json::ser::{PrettyFormatter, Serializer};
 
+use herald_client::kv::Condition;
+
 use super::shared::{READ_FAILED, Store, decode, key_argument, load, print_line};
 use crate::cli::{Exit, block_on, flags};
-use crate::client::kv::Condition;
 
 /// One key of an export.
 #[derive(Serialize, Deserialize)]

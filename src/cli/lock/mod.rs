@@ -17,15 +17,16 @@ use std::time::Duration;
 use anyhow::{Context, Error, Result, anyhow, bail, ensure};
 use nix::sys::signal::Signal;
 
+use herald_client::kv::KvClient;
+use herald_client::session::{Behavior, SessionClient, SessionLoss};
+use herald_health::subprocess::{Foreground, Input, Outcome, SignalPolicy, Signals, shell};
+use herald_types::duration::{self, Span};
+use herald_types::excerpt::head;
+
 use self::protocol::Lock;
 use super::connection::{Connection, ServerRead};
 use super::text::escape_lines;
 use super::{Exit, block_on, explain, flags, print};
-use crate::client::kv::KvClient;
-use crate::client::session::{Behavior, SessionClient, SessionLoss};
-use crate::program::{Foreground, Input, Outcome, SignalPolicy, Signals, shell};
-use crate::types::duration::{self, Span};
-use crate::types::excerpt::head;
 
 /// Octets of the program, and of the prefix, that the name of the session shows.
 const NAMED_OCTETS_MAX: usize = 512;

@@ -12,9 +12,9 @@ use anyhow::{Context, Result, bail, ensure};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use crate::client::http::RequestError;
-use crate::client::kv::{Condition, Entry, Indexed, KvClient, LongPoll};
-use crate::clock;
+use herald_base::clock;
+use herald_client::http::RequestError;
+use herald_client::kv::{Condition, Entry, Indexed, KvClient, LongPoll};
 
 /// Flags that mark the key of a lock.
 const LOCK_FLAGS: u64 = 3_304_740_253_564_472_344;

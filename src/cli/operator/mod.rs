@@ -7,11 +7,12 @@ use clap::CommandFactory as _;
 use serde::Deserialize;
 use serde_json::Value;
 
+use herald_client::http::{Method, encode};
+
 use super::connection::{Connection, ServerRead, with_query};
 use super::members::Member;
 use super::table::{row, table};
 use super::{Command, Definition, Exit, block_on, commands, dispatch_below, flags, print};
-use crate::client::http::{Method, encode};
 
 pub(super) const COMMANDS: [Command; 1] = commands! {
     "raft" => raft[RAFT]: "Shows, removes and recovers the servers of the cluster",

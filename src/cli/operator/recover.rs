@@ -4,11 +4,12 @@ use std::path::PathBuf;
 
 use anyhow::{Context, anyhow};
 
+use herald_types::NodeId;
+
 use super::super::table::{row, table};
 use super::super::{Exit, block_on, flags, print};
 use crate::agent::{RecoverError, StoppedServer};
 use crate::config::raft_directory;
-use crate::types::NodeId;
 
 /// Makes a cluster go on that has lost the majority of its servers for good. Works on the data
 /// directory of a stopped server. Without -keep it changes nothing, and says what this server has.

@@ -5,12 +5,13 @@ use std::time::Duration;
 use anyhow::anyhow;
 use itertools::Itertools as _;
 
+use herald_client::drain::{DrainReport, WAIT_DEFAULT, WAIT_MAX};
+use herald_client::http::{Method, RequestError, encode};
+use herald_types::duration::{self, Span};
+
 use crate::cli::connection::Connection;
 use crate::cli::text::escape;
 use crate::cli::{Exit, block_on, flags, print};
-use crate::client::drain::{DrainReport, WAIT_DEFAULT, WAIT_MAX};
-use crate::client::http::{Method, RequestError, encode};
-use crate::types::duration::{self, Span};
 
 /// Exit code where the agent has the change, but not every server has confirmed it.
 const UNCONFIRMED: u8 = 2;

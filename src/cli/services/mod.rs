@@ -9,10 +9,11 @@ use anyhow::{Context, Result};
 use clap::CommandFactory as _;
 use serde_json::{Map, Value, json};
 
+use herald_client::http::{RequestError, encode};
+
 use super::connection::{Connection, ServerRead, with_query};
 use super::text::escape;
 use super::{Command, Definition, Exit, block_on, commands, dispatch_below, flags, print};
-use crate::client::http::{RequestError, encode};
 use crate::config::{self, ServiceFile};
 
 pub(super) const COMMANDS: [Command; 3] = commands! {

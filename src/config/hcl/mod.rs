@@ -12,9 +12,10 @@ mod scan;
 
 use std::sync::Arc;
 
-use super::tree::is_listed;
-use crate::document::{DEPTH_MAX, Entry, Node, Place, Problem, Value};
 use scan::{Scanner, Token};
+
+use herald_base::document::merge::is_listed;
+use herald_base::document::{DEPTH_MAX, Entry, Node, Place, Problem, Value};
 
 /// Reads a whole text.
 ///

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde_json::Number;
 
-use crate::config::tree;
+use herald_base::document::merge;
 
 /// A token.
 #[derive(Clone, Debug, PartialEq)]
@@ -307,5 +307,5 @@ fn fraction(text: &str) -> Option<Number> {
     if !text.chars().all(plain) || !text.contains(['.', 'e', 'E']) {
         return None;
     }
-    Number::from_f64(text.parse().ok()?).map(tree::whole)
+    Number::from_f64(text.parse().ok()?).map(merge::whole)
 }

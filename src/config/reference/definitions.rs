@@ -5,9 +5,10 @@
 
 use itertools::Itertools as _;
 
+use herald_base::document::page::table;
+use herald_base::document::shape::Shape;
+
 use super::{flatten, values};
-use crate::document::page::table;
-use crate::document::shape::Shape;
 
 /// Fields of a service, one a line.
 pub(super) const SERVICE: &str = "\

@@ -10,14 +10,15 @@ use std::net::Ipv4Addr;
 
 use itertools::Itertools as _;
 
+use herald_base::document::keys::{Description, Keys as _};
+use herald_base::document::page::{assert_parts, table};
+use herald_base::document::shape::Shape;
+use herald_base::document::snake_case;
+use herald_base::log::FileConfig;
+use herald_types::duration::{self, Span};
+
 use super::identity::{Host, Identity};
 use super::{Config, assemble};
-use crate::document::keys::{Description, Keys as _};
-use crate::document::page::{assert_parts, table};
-use crate::document::shape::Shape;
-use crate::document::snake_case;
-use crate::log::FileConfig;
-use crate::types::duration::{self, Span};
 
 /// Shapes by the path of their key, such as `ports.dns`.
 type Shapes = BTreeMap<String, Shape>;

@@ -6,8 +6,9 @@ use std::cmp::Ordering;
 
 use nix::net::if_::InterfaceFlags;
 
+use herald_types::Pattern;
+
 use super::interfaces::{Interface, networks_of, parse_network};
-use crate::types::Pattern;
 
 /// Longest template, in octets.
 const OCTETS_MAX: usize = 4_096;

@@ -1,11 +1,12 @@
 //! Services and checks in files.
 
+use herald_local::{CHECK_FIELDS, Mechanism};
+use herald_types::Status;
+
 use super::*;
-use crate::local::{CHECK_FIELDS, Mechanism};
-use crate::types::Status;
 
 /// The definitions of one file.
-fn defined(text: &str) -> crate::local::FileDefinitions {
+fn defined(text: &str) -> herald_local::FileDefinitions {
     read(text).unwrap().definitions
 }
 

@@ -49,7 +49,7 @@ fn every_key_of_membership_reaches_its_pool() {
     assert_eq!(wan.advertise.to_string(), "192.0.2.1:9302");
     assert_eq!(gossip.encrypt.unwrap().octets(), b"0123456789abcdef");
     assert!(!gossip.verify_incoming && !gossip.verify_outgoing && gossip.rejoin_after_leave);
-    let shown = |networks: &[crate::types::Network]| {
+    let shown = |networks: &[herald_types::Network]| {
         let networks = networks.iter();
         let networks = networks.map(|network| format!("{}/{}", network.address, network.prefix));
         networks.collect::<Vec<_>>()
@@ -104,8 +104,8 @@ fn pools_are_timed_as_the_reference_times_them() {
         ..Flags::default()
     });
     let gossip = config.unwrap().gossip;
-    assert_eq!(gossip.lan.swim, crate::gossip::swim::Config::lan());
-    assert_eq!(gossip.wan.unwrap().swim, crate::gossip::swim::Config::wan());
+    assert_eq!(gossip.lan.swim, herald_gossip::swim::Config::lan());
+    assert_eq!(gossip.wan.unwrap().swim, herald_gossip::swim::Config::wan());
     let join = gossip.lan.join;
     assert_eq!(
         (join.interval, join.attempts_max),

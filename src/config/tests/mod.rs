@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use herald_types::NodeId;
+
 use super::*;
-use crate::types::NodeId;
 
 /// A directory that goes with the test.
 struct Directory(PathBuf);
@@ -631,7 +632,7 @@ fn dangerous_set_ups_are_warned_of_and_ordinary_ones_are_not() {
 #[test]
 fn figures_are_named_and_filtered_as_told() {
     let config = read("{}").unwrap();
-    assert_eq!(config.metrics, crate::metrics::Naming::default());
+    assert_eq!(config.metrics, herald_base::metrics::Naming::default());
     assert!(!config.http.prometheus_retention.is_zero());
     let config = read(
         r#"{"telemetry": {"prometheus_retention_time": "0s", "metrics_prefix": "a.b",
@@ -810,7 +811,7 @@ mod arbitrary {
     use serde_json::Value as Json;
 
     use super::super::assemble;
-    use crate::document::Node;
+    use herald_base::document::Node;
 
     /// Keys that exist, so that values get past the first check.
     const KEYS: [&str; 12] = [

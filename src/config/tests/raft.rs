@@ -1,8 +1,9 @@
 //! How a server is told to found a cluster, and how it takes part in one.
 
+use herald_leader::Autopilot;
+use herald_raft::Compaction;
+
 use super::*;
-use crate::leader::Autopilot;
-use crate::raft::Compaction;
 
 /// Loads one file of a server outside development mode.
 fn server(text: &str) -> Result<Config, String> {

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::pair;
-use crate::keys::{acquires, on_key, said, send, session, transact};
+use crate::kv::{acquires, on_key, said, send, session, transact};
 
 #[tokio::test]
 #[ignore = "needs Consul"]

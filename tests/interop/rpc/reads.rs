@@ -1,7 +1,8 @@
 //! What the agent's HTTP and DNS interfaces say is what the server's say.
 
-use herald::client::dig;
 use serde_json::{Value, json};
+
+use herald_client::dig;
 
 use super::{Pair, pair, resolves, within};
 use crate::support::http::Reply;

@@ -2,9 +2,10 @@
 
 use std::path::PathBuf;
 
-use herald_testkit::Directory;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use serde_json::json;
+
+use herald_testkit::Directory;
 
 use super::{Pair, pair_with, strangers, within};
 

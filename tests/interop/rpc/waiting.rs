@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use herald::clock::monotonic;
 use serde_json::json;
+
+use herald_base::clock::monotonic;
 
 use super::{Pair, pair, within};
 use crate::support::http;

@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
-use herald::clock::monotonic;
 use serde_json::{Value, json};
+
+use herald_base::clock::monotonic;
 
 use super::{is_control, join, pair, resolves, within};
 use crate::interop::agents::{HttpAgent, Role, sees};

@@ -6,9 +6,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::try_join_all;
 use futures_util::stream::{FuturesUnordered, TryStreamExt};
-use herald::clock::monotonic;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
+
+use herald_base::clock::monotonic;
 
 use super::{STORED_BYTES, key, new_value};
 use crate::agent::{Agent, wait_until_idle};

@@ -11,9 +11,10 @@ use std::net::UdpSocket;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use herald::clock::monotonic;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
+
+use herald_base::clock::monotonic;
 
 use super::QUESTION;
 use super::generator::{Counts, Generator};

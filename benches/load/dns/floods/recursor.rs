@@ -4,8 +4,9 @@ use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use anyhow::Result;
-use herald::clock::monotonic;
 use tokio_util::sync::CancellationToken;
+
+use herald_base::clock::monotonic;
 
 use super::Tally;
 use crate::dns::generator::{connect, encode_query, rcode};

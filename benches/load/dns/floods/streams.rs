@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use futures_util::future::join_all;
-use herald::clock::monotonic;
-use herald::task::Tasks;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
+
+use herald_base::clock::monotonic;
+use herald_base::task::Tasks;
 
 use super::{Flood, Tally};
 use crate::agent::Agent;

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use herald::gossip::actions::{Actions, Time};
-use herald::gossip::admission::Refusal;
-use herald::gossip::swim::{Delegate, Event, Name, Node, Room, State, Verdict};
+use herald_gossip::actions::{Actions, Time};
+use herald_gossip::admission::Refusal;
+use herald_gossip::swim::{Delegate, Event, Name, Node, Room, State, Verdict};
 
 /// Octets of a coordinate in an answer to a ping.
 const COORDINATE: [u8; 130] = [1; 130];

@@ -3,7 +3,7 @@
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
 
-use herald::gossip::actions::Time;
+use herald_gossip::actions::Time;
 
 /// What is to happen, in the order of time; of what happens at one time, what was added first.
 pub(super) struct Calendar<T> {

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use herald::gossip::actions::Time;
-use herald::gossip::swim::{Input, Name, Verdict, WitnessInput};
+use herald_gossip::actions::Time;
+use herald_gossip::swim::{Input, Name, Verdict, WitnessInput};
 
 use super::{Happening, Network, name_of};
 

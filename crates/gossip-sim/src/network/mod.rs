@@ -12,16 +12,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use herald::gossip::actions::{Actions, Request, Time};
-use herald::gossip::swim::{Config, Input, Name, Node, State, Swim};
-use herald::gossip::wire::{Message, StreamMessage, Versions};
-use rand::rngs::SmallRng;
-use rand::{RngExt, SeedableRng};
-
 use above::Above;
 use calendar::Calendar;
 use doubts::Doubts;
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
+
 pub(crate) use doubts::SERVERS;
+use herald_gossip::actions::{Actions, Request, Time};
+use herald_gossip::swim::{Config, Input, Name, Node, State, Swim};
+use herald_gossip::wire::{Message, StreamMessage, Versions};
 use payload::parts;
 
 /// Octets of a member's meta: the tags of an agent take about as many.

@@ -1,6 +1,6 @@
 //! How the members of a pool see each other, and whether they are right.
 
-use herald::gossip::swim::State;
+use herald_gossip::swim::State;
 
 use super::{Member, Network, index_of};
 

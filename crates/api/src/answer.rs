@@ -1,0 +1,104 @@
+//! The answer to a read: its rows, redacted, on their way to an encoder.
+
+use std::cell::Cell;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use herald_store::State;
+use herald_types::Datacenter;
+
+use super::authorize::Grants;
+use super::error::MethodError;
+use super::method::{Read, Row as _};
+use super::server::ReadMeta;
+use super::turns::{ROW_OCTETS, Turns};
+use super::wire::{Decode as _, DecodeError, answer_field, bounded};
+
+/// The rows of an answer, made one by one.
+pub struct RowIter<'a, M: Read>(Box<dyn Iterator<Item = M::Row<'a>> + 'a>);
+
+impl<'a, M: Read> Iterator for RowIter<'a, M> {
+    type Item = M::Row<'a>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.0.next()
+    }
+}
+
+/// The answer to a read whose rows are not encoded yet.
+pub struct Answer<M> {
+    pub meta: ReadMeta,
+    pub(super) method: M,
+    pub(super) source: RowSource,
+    pub(super) datacenter: Datacenter,
+    pub(super) grants: Arc<dyn Grants>,
+    /// Whether the rows get their WAN addresses. Only the agent that a client has asked sets it.
+    pub translates: bool,
+}
+
+/// The origin of an answer's rows.
+pub(super) enum RowSource {
+    State(Arc<State>),
+    /// A server's answer, in msgpack.
+    Forwarded(Bytes),
+}
+
+impl<M: Read> Answer<M> {
+    /// Hands the rows to `encoder`. A large answer waits for one of the `turns`.
+    ///
+    /// # Errors
+    /// No turn came in time, or a server's rows cannot be decoded.
+    pub async fn encode<T: Send + 'static>(
+        self,
+        turns: &Turns,
+        encoder: impl FnOnce(RowIter<'_, M>) -> T + Send + 'static,
+    ) -> Result<T, MethodError> {
+        let (size, _reservation) = match &self.source {
+            RowSource::State(state) => (self.method.size(state), None),
+            RowSource::Forwarded(octets) => (
+                octets.len() / ROW_OCTETS,
+                Some(turns.reserve(octets.len())?),
+            ),
+        };
+        Ok(turns
+            .run_for(size, move || self.encode_now(encoder))
+            .await??)
+    }
+
+    pub(super) fn encode_now<T>(
+        &self,
+        encoder: impl FnOnce(RowIter<'_, M>) -> T,
+    ) -> Result<T, DecodeError> {
+        let octets = match &self.source {
+            RowSource::State(state) => {
+                return Ok(encoder(
+                    self.redact(self.method.rows(state, &self.datacenter)),
+                ));
+            }
+            RowSource::Forwarded(octets) => octets,
+        };
+        let mut reader = answer_field(octets, M::FIELD)?;
+        let count = if M::LIST {
+            bounded::<M::Row<'_>>(reader.array()?, &mut reader)?
+        } else {
+            usize::from(!reader.nil())
+        };
+        // A bad row ends the iterator; the shortened result is then thrown away.
+        let failure = Cell::new(None);
+        let rows = (0..count).map(move |_| M::Row::read(&mut reader));
+        let rows = rows.map_while(|row| row.map_err(|error| failure.set(Some(error))).ok());
+        let output = encoder(self.redact(rows.filter(|row| self.method.keeps(row))));
+        failure.take().map_or(Ok(output), Err)
+    }
+
+    fn redact<'a>(&'a self, rows: impl Iterator<Item = M::Row<'a>> + 'a) -> RowIter<'a, M> {
+        let shown = rows.filter_map(|mut row| {
+            if self.translates {
+                row.translate();
+            }
+            row.redact(&*self.grants).then_some(row)
+        });
+        RowIter(Box::new(shown))
+    }
+}

@@ -1,0 +1,469 @@
+//! The way of every method: datacenter, rights, freshness, wait, read, redact.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use herald_base::metrics::Metrics;
+use herald_base::task::Tasks;
+use herald_gossip::membership::Membership;
+use herald_raft::Raft;
+use herald_rpc::{BoxFuture, PoolConfig};
+use herald_store as store;
+use herald_store::catalog::WatchKey;
+use herald_store::{Reader, Scope, State, Writer};
+use herald_types::{Consistency, Datacenter, RequestContext};
+
+use super::answer::{Answer, RowSource};
+use super::authorize::{AllowAll, Authorizer, Denial, Grants, Right};
+use super::cache::Caches;
+use super::capacity::Capacity;
+use super::config::{Config, Limits};
+use super::datacenters::Wan;
+use super::error::MethodError;
+use super::forward::{Remote, Servers};
+use super::method::{Lookup, Read, Write};
+use super::server::{ReadMeta, Server};
+use super::views::{self, Views};
+use super::wire::{QueryMeta, decode, encode};
+
+/// The API of one agent. Clones lead to the same state.
+#[derive(Clone, Debug)]
+pub struct Api {
+    pub(super) config: Arc<Config>,
+    role: Role,
+    authorizer: Arc<dyn Authorizer>,
+    capacity: Arc<Capacity>,
+    pub(super) caches: Arc<Caches>,
+}
+
+/// What an agent has to carry out calls.
+#[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "an agent has only a few")]
+enum Role {
+    Server(Server),
+    /// The same servers twice: for this datacenter, and for the others.
+    Client {
+        local: Arc<Remote>,
+        relays: Arc<Remote>,
+    },
+}
+
+/// The place where one call is carried out.
+pub(super) enum Route<'a> {
+    Here(&'a Server),
+    Forward(Arc<Remote>),
+}
+
+impl Api {
+    /// Makes the API of a server.
+    pub fn new(config: Config, reader: Reader, raft: Raft) -> Self {
+        let server = Server {
+            config: Arc::new(config),
+            reader,
+            raft,
+            membership: None,
+            others: None,
+            across: None,
+            capacity: Arc::default(),
+            newest_kind: Arc::new(store::KIND_NEWEST.into()),
+            unreplicated: Arc::default(),
+        };
+        Self {
+            config: Arc::clone(&server.config),
+            authorizer: Arc::new(AllowAll),
+            capacity: Arc::clone(&server.capacity),
+            caches: Arc::default(),
+            role: Role::Server(server),
+        }
+    }
+
+    /// Makes the API of a client agent, which forwards calls to `servers`.
+    pub fn through(config: Config, servers: Servers) -> Self {
+        let config = Arc::new(config);
+        let remote = |servers| Arc::new(Remote::new(servers, Arc::clone(&config)));
+        Self {
+            role: Role::Client {
+                relays: remote(servers.as_relays()),
+                local: remote(servers),
+            },
+            authorizer: Arc::new(AllowAll),
+            capacity: Arc::default(),
+            caches: Arc::default(),
+            config,
+        }
+    }
+
+    /// Gives a server its gossip pools. Without them it knows no other datacenter.
+    #[must_use]
+    pub fn in_pools(mut self, membership: Option<Membership>) -> Self {
+        if let Role::Server(server) = &mut self.role {
+            server.membership = membership;
+        }
+        self
+    }
+
+    /// Gives a server the other servers, which it asks to confirm a drain or for the leader's work.
+    #[must_use]
+    pub fn beside(mut self, servers: Servers) -> Self {
+        if let Role::Server(server) = &mut self.role {
+            server.others = Some(Remote::new(servers, Arc::clone(&self.config)));
+        }
+        self
+    }
+
+    /// Lets a server that is in the WAN pool call the servers of other datacenters.
+    #[must_use]
+    pub fn across(mut self, calls: &PoolConfig, metrics: &Metrics, tasks: &Tasks) -> Self {
+        if let Role::Server(server) = &mut self.role {
+            let configs = (Arc::clone(&self.config), calls.clone());
+            let pool = server.wan().cloned();
+            server.across = pool.map(|pool| Wan::start(pool, configs, metrics, tasks));
+        }
+        self
+    }
+
+    /// Has `authorizer` decide about every call. Default: [`AllowAll`].
+    #[must_use]
+    pub fn guarded_by(self, authorizer: Arc<dyn Authorizer>) -> Self {
+        Self { authorizer, ..self }
+    }
+
+    /// Answers a read: at once, or with `context.index` when its index is higher or the wait is over.
+    pub fn read<'a, M: Read>(
+        &'a self,
+        context: &'a RequestContext,
+        request: &M::Request<'_>,
+    ) -> impl Future<Output = Result<Answer<M>, MethodError>> + use<'a, M> {
+        let (method, route) = (M::new(request), self.route(context));
+        let forwarded = match route {
+            Ok(Route::Here(_)) => Vec::new(),
+            _ => encode(request),
+        };
+        async move {
+            let mut method = method?;
+            self.authorize(context, &method.rights())?;
+            let (mut source, meta) = match route {
+                Ok(Route::Here(server)) => {
+                    let scopes: Vec<_> = method
+                        .scopes(&server.reader.state())
+                        .into_iter()
+                        .map(Into::into)
+                        .collect();
+                    let (state, meta) = server.long_poll(context, &scopes).await?;
+                    (RowSource::State(state), meta)
+                }
+                // Boxed, or each long poll on a server would carry the room for this.
+                Ok(Route::Forward(remote)) => {
+                    Box::pin(self.read_remote(Ok(remote), context, &method, &forwarded)).await?
+                }
+                Err(error) => {
+                    Box::pin(self.read_remote(Err(error), context, &method, &forwarded)).await?
+                }
+            };
+            if context.peer.is_some() {
+                // herald has no peers, and its own rows must not pass for theirs.
+                source = RowSource::State(Arc::default());
+            }
+            // Ask again: the token may have been revoked during the wait.
+            let grants = self.authorize(context, &method.rights())?;
+            if let RowSource::State(state) = &source {
+                method.admit(state, &*grants)?;
+            }
+            let datacenter = self.config.datacenter_of(context).clone();
+            Ok(Answer {
+                meta,
+                method,
+                source,
+                datacenter,
+                grants,
+                translates: false,
+            })
+        }
+    }
+
+    /// Answers a read from the cache, or else forwards it. A datacenter whose servers have all failed
+    /// has no `remote`, but may be in the cache.
+    async fn read_remote<M: Read>(
+        &self,
+        remote: Result<Arc<Remote>, MethodError>,
+        context: &RequestContext,
+        method: &M,
+        request: &[u8],
+    ) -> Result<(RowSource, ReadMeta), MethodError> {
+        let cached = self
+            .caches
+            .read(&self.config, context, M::METHOD, request, false);
+        if !(method.consul_cannot_select() && self.asks_consul(context))
+            && let Some((response, meta)) = cached.await?
+        {
+            return Ok((RowSource::Forwarded(response), meta));
+        }
+        forward_read(&*remote?, context, method, request).await
+    }
+
+    /// Carries out a write. For a forwarded one, its server asks for the rights: they depend on the state.
+    pub async fn write<M: Write>(
+        &self,
+        context: &RequestContext,
+        method: M,
+    ) -> Result<M::Reply, MethodError> {
+        match self.route(context)? {
+            Route::Here(server) => {
+                self.authorize(context, &method.rights(&server.reader.state()))?;
+                method.run(server, context).await
+            }
+            Route::Forward(remote) => {
+                let request = method.request();
+                let reply = Box::pin(remote.write(context, M::METHOD, &request)).await?;
+                Ok(decode(&reply)?)
+            }
+        }
+    }
+
+    /// Asks a server what it knows by itself. Only token and datacenter of the context count.
+    pub async fn look_up<M: Lookup>(
+        &self,
+        context: &RequestContext,
+    ) -> Result<M::Reply, MethodError> {
+        let context = RequestContext {
+            token: context.token.clone(),
+            datacenter: context.datacenter.clone().filter(|_| M::HAS_DATACENTER),
+            consistency: Consistency::Stale,
+            ..RequestContext::default()
+        };
+        self.authorize(&context, M::rights().as_slice())?;
+        match self.route(&context)? {
+            Route::Here(server) => Ok(M::answer(server)),
+            Route::Forward(remote) => Ok(decode(
+                &remote.read(&context, M::METHOD, &encode(&())).await?,
+            )?),
+        }
+    }
+
+    /// Gives the rights of the caller, if they include all that are `needed`.
+    ///
+    /// # Errors
+    /// [`MethodError::Denied`].
+    pub fn authorize(
+        &self,
+        context: &RequestContext,
+        needed: &[Right<'_>],
+    ) -> Result<Arc<dyn Grants>, MethodError> {
+        let grants = Arc::clone(&self.authorizer).grants(context.token.as_deref());
+        let grants = grants.ok_or(Denial::UnknownToken)?;
+        if !needed.iter().all(|right| grants.allow(*right)) {
+            return Err(Denial::MissingRight.into());
+        }
+        Ok(grants)
+    }
+
+    /// Refuses a request for another datacenter, where only this agent can answer.
+    ///
+    /// # Errors
+    /// [`MethodError::NoPathToDatacenter`], or [`MethodError::Invalid`] if a server has a path.
+    pub fn require_local(&self, context: &RequestContext) -> Result<(), MethodError> {
+        if !self.is_foreign(context) {
+            return Ok(());
+        }
+        self.route(context)?;
+        let datacenter = self.config.datacenter_of(context);
+        Err(MethodError::Invalid(format!(
+            "this request does not go to another datacenter: ask an agent of {datacenter}"
+        )))
+    }
+
+    /// Whether a request is for another datacenter.
+    pub fn is_foreign(&self, context: &RequestContext) -> bool {
+        self.config.is_foreign(context)
+    }
+
+    /// Whether this agent's clients get WAN addresses for other datacenters (`translate_wan_addrs`).
+    pub fn translates(&self) -> bool {
+        self.config.translate_wan_addrs
+    }
+
+    /// Decides where a call is carried out. A client agent leaves other datacenters to its servers.
+    pub(super) fn route(&self, context: &RequestContext) -> Result<Route<'_>, MethodError> {
+        Ok(Route::Forward(
+            match (&self.role, self.is_foreign(context)) {
+                (Role::Server(server), false) => return Ok(Route::Here(server)),
+                (Role::Server(server), true) => {
+                    server.remote(self.config.datacenter_of(context))?
+                }
+                (Role::Client { local, .. }, false) => Arc::clone(local),
+                (Role::Client { relays, .. }, true) => Arc::clone(relays),
+            },
+        ))
+    }
+
+    pub(super) fn server(&self) -> Result<&Server, MethodError> {
+        match &self.role {
+            Role::Server(server) => Ok(server),
+            Role::Client { .. } => Err(MethodError::NoServers),
+        }
+    }
+
+    /// Gives the servers of the datacenter, without this agent.
+    pub(super) fn other_servers(&self) -> Option<&Remote> {
+        match &self.role {
+            Role::Server(server) => server.others.as_ref(),
+            Role::Client { local, .. } => Some(local),
+        }
+    }
+
+    /// Whether a request goes to servers that may be Consul's.
+    pub(super) fn asks_consul(&self, context: &RequestContext) -> bool {
+        matches!(self.route(context), Ok(Route::Forward(remote)) if remote.asks_consul())
+    }
+
+    fn remote(&self) -> Option<&Remote> {
+        match &self.role {
+            Role::Server(_) => None,
+            Role::Client { local, .. } => Some(local),
+        }
+    }
+}
+
+/// For the other parts of the agent.
+impl Api {
+    /// Starts the views of a client agent, which feed DNS through `writer`; `None` on a server.
+    ///
+    /// `heard` gets the age of a server's state each time that one answers.
+    pub fn start_views(
+        &self,
+        writer: Writer,
+        reader: Reader,
+        heard: impl Fn(Duration) + Send + Sync + 'static,
+        metrics: &Metrics,
+        tasks: &Tasks,
+    ) -> Option<Views> {
+        let start = views::Start {
+            writer,
+            reader,
+            source: Arc::new(self.remote()?.clone()),
+            heard: Arc::new(heard),
+        };
+        let views = Views::start(views::Config::default(), start, metrics, tasks);
+        self.caches.local.get_or_init(|| views.clone());
+        Some(views)
+    }
+
+    /// Starts the views of another datacenter, as [`Api::start_views`] does.
+    ///
+    /// # Errors
+    /// A server has no path to it.
+    pub fn start_foreign_views(
+        &self,
+        datacenter: &Datacenter,
+        (writer, reader): (Writer, Reader),
+        heard: impl Fn(Duration) + Send + Sync + 'static,
+        tasks: &Tasks,
+    ) -> Result<Views, MethodError> {
+        let source = match &self.role {
+            Role::Server(server) => server.remote(datacenter)?,
+            Role::Client { relays, .. } => {
+                Arc::new(Remote::clone(relays).viewing(datacenter.clone()))
+            }
+        };
+        let heard = Arc::new(heard);
+        let start = views::Start {
+            writer,
+            reader,
+            source,
+            heard,
+        };
+        // The agent's metrics of views are about its own datacenter.
+        Ok(Views::start(
+            views::Config::foreign(),
+            start,
+            &Metrics::new(),
+            tasks,
+        ))
+    }
+
+    /// Lets cached reads of another datacenter use the views that `find` gives, or starts.
+    pub fn cache_foreign_reads(
+        &self,
+        find: impl Fn(Datacenter) -> BoxFuture<'static, Option<Views>> + Send + Sync + 'static,
+    ) {
+        self.caches.foreign.get_or_init(|| Box::new(find));
+    }
+
+    /// Waits until this server's state is as fresh as the leader's.
+    ///
+    /// # Errors
+    /// No leader answered in time, or this is a client agent.
+    pub async fn catch_up(&self) -> Result<(), MethodError> {
+        self.server()?.raft.fresh(Consistency::Default).await?;
+        Ok(())
+    }
+
+    /// Counts the servers that a client agent knows; `None` on a server.
+    pub fn known_servers(&self) -> Option<usize> {
+        self.remote().map(Remote::known)
+    }
+
+    /// Gives the bounds of keys, transactions and sessions.
+    pub fn limits(&self) -> Limits {
+        self.config.limits
+    }
+
+    /// Gives the local datacenter.
+    pub fn datacenter(&self) -> &Datacenter {
+        &self.config.datacenter
+    }
+
+    /// Lists the known datacenters, the local one first and then the nearest.
+    ///
+    /// # Errors
+    /// This is a client agent.
+    pub fn datacenters(&self) -> Result<Vec<Datacenter>, MethodError> {
+        Ok(self.server()?.datacenters())
+    }
+
+    /// Gives the leader's address; `None` while there is no leader.
+    ///
+    /// # Errors
+    /// This is a client agent.
+    pub fn leader(&self) -> Result<Option<SocketAddr>, MethodError> {
+        Ok(self.server()?.raft.status().leader_address)
+    }
+
+    /// Restricts writes to the kinds of operation up to `kind`, which all servers can apply.
+    pub fn write_up_to(&self, kind: u16) {
+        if let Role::Server(server) = &self.role {
+            server.newest_kind.store(kind, Ordering::Relaxed);
+        }
+    }
+
+    /// Gives the memory limits of a server. They have no effect on a client agent.
+    pub fn capacity(&self) -> &Arc<Capacity> {
+        &self.capacity
+    }
+
+    /// Gives the time that a long poll waits: within the bounds, plus jitter.
+    pub fn wait(&self, context: &RequestContext) -> Duration {
+        self.config.jittered_wait(context)
+    }
+}
+
+async fn forward_read<M: Read>(
+    remote: &Remote,
+    context: &RequestContext,
+    method: &M,
+    request: &[u8],
+) -> Result<(RowSource, ReadMeta), MethodError> {
+    if method.consul_cannot_select() && remote.asks_consul() {
+        let mut sees_checks = false;
+        for scope in method.scopes(&State::default()) {
+            sees_checks |= scope.into() == Scope::from(WatchKey::Checks);
+        }
+        let (state, meta) = remote.all_instances(context, sees_checks).await?;
+        return Ok((RowSource::State(Arc::new(state)), meta));
+    }
+    let octets = remote.read(context, M::METHOD, request).await?;
+    let meta = decode::<QueryMeta<'_>>(&octets)?.into();
+    Ok((RowSource::Forwarded(octets.into()), meta))
+}

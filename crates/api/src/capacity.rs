@@ -1,0 +1,369 @@
+//! Bounds the memory that catalog, keys and sessions take. At its limit a part does not grow, while
+//! removals, changes of status and other updates that add no bytes go on. Each has its own limit, so that none can crowd another one out.
+//!
+//! Owns the limits, and counts what is on its way into the log; `store` counts what it has. What
+//! servers write by themselves (members with `serfHealth`, the service `consul`) goes to the log
+//! without passing here.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use herald_base::metrics::Metrics;
+use herald_store::catalog::{Catalog, NodeEntry, Operation, Registration};
+use herald_store::txn::Step;
+use herald_store::{self as store, Reader, State, session};
+use herald_types::{Check, NODE_MAINTENANCE, maintained_service};
+
+/// Size up to which a maintenance check enters a full catalog. Each node or service has at most two.
+const MAINTENANCE_BYTES: u64 = 2048;
+/// What is kept of the reason of a larger one.
+const REASON_BYTES: usize = 256;
+
+/// A part of the state has no room for a new entry. Nothing changed; the same write succeeds once others
+/// have gone, or the limit is higher. Begins with the text by which client agents know a refusal.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "failed inserting {entry}: the {part} table would take {octets} octets of memory, at most {limit} \
+     are allowed (limits.{part}_octets_max)"
+)]
+pub struct FullError {
+    /// What is new, as in `service "web"`.
+    entry: String,
+    part: &'static str,
+    /// Octets of the part with this write and those under way.
+    octets: u64,
+    /// The limit, in octets.
+    limit: u64,
+}
+
+/// The limits of a server. Default: none.
+#[derive(Debug)]
+pub struct Capacity {
+    /// Bounds nodes, services and checks.
+    pub catalog: Arc<Budget>,
+    /// Bounds keys with their values.
+    pub kv: Arc<Budget>,
+    /// Bounds sessions.
+    pub sessions: Arc<Budget>,
+}
+
+/// The limit of one part of the state, and how near the part is to it.
+#[derive(Debug)]
+pub struct Budget {
+    /// Names the part in its key, its metrics and its errors.
+    part: &'static str,
+    held: fn(&State) -> u64,
+    octets_max: AtomicU64,
+    /// Octets of writes that are under way and bring something new.
+    entering: AtomicU64,
+    is_warned: AtomicBool,
+}
+
+/// The share of a write that is under way. Its octets count until this is dropped.
+#[derive(Debug)]
+pub(super) struct CapacityPermit {
+    budget: Arc<Budget>,
+    octets: u64,
+}
+
+impl Drop for CapacityPermit {
+    fn drop(&mut self) {
+        let entering = &self.budget.entering;
+        entering.fetch_sub(self.octets, Ordering::SeqCst);
+    }
+}
+
+impl Default for Capacity {
+    fn default() -> Self {
+        Self {
+            catalog: Budget::new("catalog", |state| state.catalog.octets()),
+            kv: Budget::new("kv", |state| state.keys.octets()),
+            sessions: Budget::new("session", |state| state.sessions.octets()),
+        }
+    }
+}
+
+impl Capacity {
+    /// Shows the limits.
+    pub fn show(&self, metrics: &Metrics) {
+        for budget in [&self.catalog, &self.kv, &self.sessions].map(Arc::clone) {
+            let part = budget.part;
+            #[expect(clippy::cast_precision_loss, reason = "a figure to be shown")]
+            metrics.show(
+                &format!("{part}_octets_max"),
+                &format!("Octets of {part}_octets at which nothing new enters; 0 is no limit"),
+                move || budget.octets_max() as f64,
+            );
+        }
+    }
+
+    /// Lets a write go to the log, to be counted until it has its outcome.
+    ///
+    /// A change of status is never refused for its texts: a full catalog takes it with shorter ones.
+    ///
+    /// # Errors
+    /// [`FullError`]: it adds bytes for which there is no room.
+    pub(super) fn admit(
+        &self,
+        reader: &Reader,
+        operations: &mut [store::Operation],
+    ) -> Result<Vec<CapacityPermit>, FullError> {
+        let (mut registrations, mut keys, mut permits) = (Vec::new(), Vec::new(), Vec::new());
+        for operation in operations {
+            match operation {
+                store::Operation::Catalog(Operation::Register(it)) => registrations.push(&mut **it),
+                store::Operation::Key(operation) => keys.push(&*operation),
+                store::Operation::Transaction(steps) => {
+                    for step in steps {
+                        match step {
+                            Step::Key(operation) => keys.push(&*operation),
+                            Step::Catalog(step) => registrations.extend(&mut step.registration),
+                        }
+                    }
+                }
+                store::Operation::Session(session::Operation::Create(it)) => {
+                    permits.push(self.sessions.admit(reader, it.octets(), "session")?);
+                }
+                _ => {}
+            }
+        }
+        let state = reader.state();
+        permits.extend(self.admit_registrations(reader, &state.catalog, &mut registrations)?);
+        if let octets @ 1.. = keys.iter().map(|it| state.keys.growth(it)).sum::<u64>() {
+            permits.push(self.kv.admit(reader, octets, "key")?);
+        }
+        Ok(permits)
+    }
+
+    fn admit_registrations(
+        &self,
+        reader: &Reader,
+        catalog: &Catalog,
+        registrations: &mut [&mut Registration],
+    ) -> Result<Option<CapacityPermit>, FullError> {
+        if let Some(entry) = registrations.iter().find_map(|it| first_new(catalog, it)) {
+            let bytes = registrations.iter().map(|it| it.octets()).sum();
+            return self.catalog.admit(reader, bytes, &entry).map(Some);
+        }
+        // An update takes the place of what is there, so only its growth counts.
+        let admit_growth = |registrations: &[&mut Registration]| {
+            let growth = |it: &&mut Registration| {
+                host_of(catalog, it).map_or(0, |host| host.growth(it, MAINTENANCE_BYTES))
+            };
+            match registrations.iter().map(growth).sum::<u64>() {
+                0 => Ok(None),
+                bytes => self
+                    .catalog
+                    .admit(reader, bytes, "a larger entry")
+                    .map(Some),
+            }
+        };
+        if let Ok(permit) = admit_growth(registrations) {
+            return Ok(permit);
+        }
+        for registration in registrations.iter_mut() {
+            reduce_to_status(catalog, registration);
+        }
+        admit_growth(registrations)
+    }
+}
+
+impl Budget {
+    fn new(part: &'static str, held: fn(&State) -> u64) -> Arc<Self> {
+        Arc::new(Self {
+            part,
+            held,
+            octets_max: AtomicU64::default(),
+            entering: AtomicU64::default(),
+            is_warned: AtomicBool::default(),
+        })
+    }
+
+    fn octets_max(&self) -> u64 {
+        self.octets_max.load(Ordering::Relaxed)
+    }
+
+    /// Sets another limit in octets; 0 is none.
+    pub fn set_octets_max(&self, octets_max: u64) {
+        self.octets_max.store(octets_max, Ordering::Relaxed);
+    }
+
+    fn admit(
+        self: &Arc<Self>,
+        reader: &Reader,
+        octets: u64,
+        entry: &str,
+    ) -> Result<CapacityPermit, FullError> {
+        let before = self.entering.fetch_add(octets, Ordering::SeqCst);
+        let permit = CapacityPermit {
+            budget: Arc::clone(self),
+            octets,
+        };
+        // Read behind the others' octets: a write may then count twice, but not be missed.
+        let (part, held, limit) = (self.part, (self.held)(&reader.state()), self.octets_max());
+        if self.is_to_warn(held, limit) {
+            tracing::warn!(
+                "the {part} table takes {held} octets of memory; at {limit} nothing new will enter \
+                 (limits.{part}_octets_max)"
+            );
+        }
+        let octets = held.saturating_add(before).saturating_add(octets);
+        if limit == 0 || octets <= limit {
+            return Ok(permit);
+        }
+        Err(FullError {
+            entry: entry.to_owned(),
+            part,
+            octets,
+            limit,
+        })
+    }
+
+    /// Whether the part has just come to 80 % of the limit. Only below 70 % it may do so again.
+    fn is_to_warn(&self, held: u64, limit: u64) -> bool {
+        let tenth = limit / 10;
+        let is_warned = self.is_warned.load(Ordering::Relaxed);
+        if is_warned && (limit == 0 || held < tenth * 7) {
+            self.is_warned.store(false, Ordering::Relaxed);
+        }
+        let is_near = limit > 0 && held >= tenth * 8;
+        // Of several writes at a time, one warns.
+        is_near && !is_warned && !self.is_warned.swap(true, Ordering::Relaxed)
+    }
+}
+
+/// Finds the stored node of a registration, which may only have another name now.
+fn host_of<'a>(catalog: &'a Catalog, registration: &Registration) -> Option<&'a Arc<NodeEntry>> {
+    let node = &registration.node;
+    catalog
+        .node(&node.name)
+        .or_else(|| catalog.node_by_id(node.id?))
+}
+
+/// Replaces each check that changes its status by the stored one with that status, and with as much of
+/// the new output as the old one had. Cuts the reason of a new maintenance.
+fn reduce_to_status(catalog: &Catalog, registration: &mut Registration) {
+    let host = host_of(catalog, registration);
+    for check in &mut registration.checks {
+        match host.and_then(|host| host.check(&check.id)) {
+            Some(stored) if stored.check.status != check.status => {
+                *check = Check {
+                    status: check.status,
+                    output: prefix(&check.output, stored.check.output.len()).into(),
+                    service_id: check.service_id.clone(),
+                    ..stored.check.clone()
+                };
+            }
+            Some(_) => {}
+            None => check.notes = prefix(&check.notes, REASON_BYTES).into(),
+        }
+    }
+}
+
+fn prefix(text: &str, max_bytes: usize) -> &str {
+    let end = (0..=max_bytes).rfind(|end| text.is_char_boundary(*end));
+    &text[..end.unwrap_or(0)]
+}
+
+/// Names the first node, service or check that `state` does not have; `None` if all are updates.
+fn first_new(state: &Catalog, registration: &Registration) -> Option<String> {
+    let Some(host) = host_of(state, registration) else {
+        return Some(format!("node {:?}", registration.node.name.as_str()));
+    };
+    if let Some(service) = &registration.service
+        && host.instance(&service.id).is_none()
+    {
+        return Some(format!("service {:?}", service.id.as_str()));
+    }
+    let mut checks = registration.checks.iter();
+    let new = checks.find(|check| host.check(&check.id).is_none() && !is_maintenance(check));
+    new.map(|check| format!("check {:?}", check.id.as_str()))
+}
+
+/// Whether the check is the one that puts its node or service into maintenance, which must be
+/// possible at any time.
+fn is_maintenance(check: &Check) -> bool {
+    let id = check.id.as_str();
+    match &check.service_id {
+        None => id == NODE_MAINTENANCE,
+        Some(service) => maintained_service(id) == Some(service.as_str()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use herald_store::open_server;
+    use herald_types::{Address, Index, Meta, Node};
+
+    fn operation() -> Registration {
+        node("n1")
+    }
+
+    fn node(name: &str) -> Registration {
+        let node = Node {
+            id: None,
+            name: name.parse().unwrap(),
+            address: Address::None,
+            tagged_addresses: std::collections::BTreeMap::new(),
+            meta: Meta::default(),
+        };
+        Registration {
+            node,
+            skip_node_update: false,
+            service: None,
+            checks: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn writes_under_way_take_room_too() {
+        let (_writer, reader) = open_server();
+        let (capacity, mut new) = (
+            Arc::new(Capacity::default()),
+            [Operation::from(operation()).into()],
+        );
+        capacity
+            .catalog
+            .set_octets_max(operation().octets() * 3 / 2);
+        let first = capacity.admit(&reader, &mut new).unwrap();
+        assert!(capacity.admit(&reader, &mut new).is_err());
+        drop(first);
+        assert!(capacity.admit(&reader, &mut new).is_ok());
+    }
+
+    #[test]
+    fn updates_under_way_take_no_room() {
+        let (mut writer, reader) = open_server();
+        let command = herald_store::Command::new(0, [Operation::from(operation())]);
+        writer.apply(vec![(Index(1), command)]).unwrap();
+        let (capacity, mut new) = (
+            Arc::new(Capacity::default()),
+            [Operation::from(node("n2")).into()],
+        );
+        capacity
+            .catalog
+            .set_octets_max(reader.catalog().octets() + node("n2").octets());
+        let _update = capacity
+            .admit(&reader, &mut [Operation::from(operation()).into()])
+            .unwrap();
+        assert!(capacity.admit(&reader, &mut new).is_ok());
+    }
+
+    #[test]
+    fn one_warning_comes_each_time_that_the_catalog_is_nearly_full() {
+        let capacity = Capacity::default().catalog;
+        for (held, is_to_warn) in [
+            (799, false),
+            (800, true),
+            (900, false),
+            (700, false),
+            (800, false),
+            (699, false),
+            (800, true),
+        ] {
+            assert_eq!(capacity.is_to_warn(held, 1_000), is_to_warn, "{held}");
+        }
+        assert!(!capacity.is_to_warn(u64::MAX, 0));
+    }
+}

@@ -1,0 +1,156 @@
+//! Asks every living server whether it has applied a change of a check, so that its DNS shows it.
+//!
+//! A commit only says that a majority has stored the change. The calls are stale long polls of
+//! `Health.NodeChecks`, which each server answers from its own state; Consul's servers do too.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use itertools::{Either, Itertools as _};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+
+use herald_base::clock;
+use herald_store::catalog::WatchKey;
+use herald_types::{CheckId, Consistency, Index, NodeName, RequestContext};
+
+use super::call::Api;
+use super::error::MethodError;
+use super::forward::Remote;
+use super::method::Read as _;
+use super::methods::health::NodeChecks;
+use super::server::{ReadMeta, Server};
+use super::views::READ_GAP;
+use super::wire::{HealthCheck, NodeRequest, QueryMeta, QueryOptions, decode, encode, record};
+
+/// Pause before a server is asked again after a failure.
+const RETRY: Duration = Duration::from_millis(100);
+
+record! {
+    /// The answer of `Health.NodeChecks`.
+    NodeChecksReply<'a> {
+        "HealthChecks" checks: Option<Vec<HealthCheck<'a>>>,
+        flatten { meta: QueryMeta<'a> }
+    }
+}
+
+/// One server's copy of the state.
+#[derive(Clone, Copy)]
+enum Replica<'a> {
+    Own(&'a Server),
+    Other(&'a Remote, SocketAddr),
+}
+
+impl Api {
+    /// Waits until every living server has the check `id` on `node`, or lacks it unless `is_present`.
+    ///
+    /// Gives the servers that have said so by `deadline`, and the others. The caller has changed the check,
+    /// and so needs no further right.
+    pub async fn confirm_check(
+        &self,
+        context: &RequestContext,
+        node: &NodeName,
+        id: &CheckId,
+        is_present: bool,
+        deadline: Instant,
+    ) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
+        let confirm = async |replica: Replica<'_>| {
+            let until = replica.until(context, node, id, is_present);
+            match timeout_at(deadline, until).await {
+                Ok(()) => Either::Left(replica.address()),
+                Err(_) => Either::Right(replica.address()),
+            }
+        };
+        let mut waits = Vec::new();
+        for replica in self.replicas() {
+            waits.push(confirm(replica));
+        }
+        let outcomes = join_all(waits).await;
+        // Client agents that have just read the service pause before they read it again.
+        sleep_until(deadline.min(clock::now() + 2 * READ_GAP)).await;
+        outcomes.into_iter().partition_map(|outcome| outcome)
+    }
+
+    fn replicas(&self) -> Vec<Replica<'_>> {
+        let mut replicas = Vec::from_iter(self.server().map(Replica::Own));
+        if let Some(remote) = self.other_servers() {
+            let others = remote.addresses().into_iter();
+            replicas.extend(others.map(|address| Replica::Other(remote, address)));
+        }
+        replicas
+    }
+}
+
+impl Replica<'_> {
+    fn address(self) -> SocketAddr {
+        match self {
+            Self::Own(server) => server.config.address,
+            Self::Other(_, address) => address,
+        }
+    }
+
+    /// Waits for as long as the presence of the check differs from `is_present`.
+    async fn until(self, caller: &RequestContext, node: &NodeName, id: &CheckId, is_present: bool) {
+        let mut context = RequestContext {
+            token: caller.token.clone(),
+            consistency: Consistency::Stale,
+            ..RequestContext::default()
+        };
+        loop {
+            match self.look(&context, node, id).await {
+                Ok((has_check, _)) if has_check == is_present => return,
+                Ok((_, index)) => context.index = Some(index),
+                Err(error) => {
+                    tracing::debug!("{} does not confirm check {id}: {error}", self.address());
+                    sleep(RETRY).await;
+                }
+            }
+        }
+    }
+
+    /// Tells whether the check is there, with the index of the node's checks.
+    async fn look(
+        self,
+        context: &RequestContext,
+        node: &NodeName,
+        id: &CheckId,
+    ) -> Result<(bool, Index), MethodError> {
+        match self {
+            Self::Own(server) => {
+                let scopes = [WatchKey::NodeChecks(node.clone()).into()];
+                let (state, meta) = server.long_poll(context, &scopes).await?;
+                let check = state.catalog.node(node).and_then(|node| node.check(id));
+                Ok((check.is_some(), meta.index))
+            }
+            Self::Other(remote, address) => {
+                let request = encode(&NodeRequest {
+                    node: node.as_str().into(),
+                    options: QueryOptions {
+                        filter: filter_for(id).into(),
+                        ..QueryOptions::default()
+                    },
+                    ..NodeRequest::default()
+                });
+                let octets = remote
+                    .read_at(address, context, NodeChecks::METHOD, &request)
+                    .await?;
+                let reply: NodeChecksReply<'_> = decode(&octets)?;
+                let mut checks = reply.checks.iter().flatten();
+                let has_check = checks.any(|check| check.id.eq_ignore_ascii_case(id.as_str()));
+                Ok((has_check, ReadMeta::from(reply.meta).index))
+            }
+        }
+    }
+}
+
+/// Makes a filter for one check, so that many drains at once do not each fetch all checks of the node.
+/// It is empty, and takes all, for an id that a raw string cannot hold.
+fn filter_for(id: &CheckId) -> String {
+    if id
+        .as_str()
+        .contains(|letter: char| letter == '`' || letter.is_control())
+    {
+        return String::new();
+    }
+    format!("CheckID == `{id}`")
+}

@@ -1,0 +1,296 @@
+//! Knows the other datacenters, and their servers, from the WAN pool.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use itertools::Itertools as _;
+
+use herald_base::metrics::Metrics;
+use herald_base::task::Tasks;
+use herald_gossip::pool::Pool;
+use herald_gossip::tags;
+use herald_rpc::PoolConfig;
+use herald_types::{Consistency, Datacenter, Member, MemberStatus};
+
+use super::forward::{Remote, Servers};
+use super::{Config, MethodError, RemoteError};
+
+/// Datacenters count as equally far if their distances differ by this, and a fifth, at most.
+const SAME_DISTANCE: Duration = Duration::from_millis(5);
+
+/// A server's way to the other datacenters.
+#[derive(Debug)]
+pub(super) struct Wan {
+    pool: Pool,
+    config: Arc<Config>,
+    calls: PoolConfig,
+    metrics: Metrics,
+    tasks: Tasks,
+    routes: Mutex<Routes>,
+}
+
+/// The servers of each other datacenter, as one list of members has them.
+#[derive(Debug, Default)]
+struct Routes {
+    members: Arc<[Member]>,
+    peers: BTreeMap<Datacenter, Peer>,
+}
+
+/// Another datacenter. One that is gone has no addresses, and stays while something uses it.
+#[derive(Debug)]
+struct Peer {
+    remote: Arc<Remote>,
+    addresses: Addresses,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Addresses {
+    alive: Vec<SocketAddr>,
+    failed: Vec<SocketAddr>,
+    has_consul: bool,
+}
+
+impl Wan {
+    /// Follows the members of `pool`.
+    pub(super) fn start(
+        pool: Pool,
+        (config, calls): (Arc<Config>, PoolConfig),
+        metrics: &Metrics,
+        tasks: &Tasks,
+    ) -> Arc<Self> {
+        let mut changed = pool.members_changed();
+        let wan = Arc::new(Self {
+            pool,
+            config,
+            calls,
+            metrics: metrics.clone(),
+            tasks: tasks.clone(),
+            routes: Mutex::default(),
+        });
+        let followed = Arc::clone(&wan);
+        tasks.spawn(async move {
+            // Calls that wait at a failed server go on elsewhere now.
+            while changed.changed().await.is_ok() {
+                drop(followed.routes());
+            }
+        });
+        wan
+    }
+
+    /// Gives the servers of another datacenter.
+    pub(super) fn remote(&self, datacenter: &Datacenter) -> Result<Arc<Remote>, MethodError> {
+        let remote = self
+            .routes()
+            .peers
+            .get(datacenter)
+            .map(|it| Arc::clone(&it.remote));
+        let is_of_it = |member: &Member| {
+            is_listed(member)
+                && member
+                    .tags
+                    .get("dc")
+                    .is_some_and(|it| it == datacenter.as_str())
+        };
+        match remote {
+            Some(remote) if remote.known() > 0 => Ok(remote),
+            // A snapshot from before an upgrade names servers, but not their ports.
+            _ if self.pool.members().iter().any(is_of_it) => {
+                let text = "Remote DC has no server currently reachable";
+                Err(RemoteError::Unavailable(text.to_owned()).into())
+            }
+            _ => Err(MethodError::NoPathToDatacenter),
+        }
+    }
+
+    /// Whether gossip calls all servers of a datacenter failed, or none of them has just answered.
+    pub(super) fn is_unreachable(&self, datacenter: &Datacenter, consistency: Consistency) -> bool {
+        self.routes().peers.get(datacenter).is_none_or(|peer| {
+            peer.addresses.alive.is_empty() || peer.remote.servers.has_just_failed(consistency)
+        })
+    }
+
+    /// Whether calls to other datacenters use TLS, and verify the servers.
+    pub(super) fn is_verified(&self) -> bool {
+        self.calls.tls.is_some()
+    }
+
+    /// Gives the routes, brought in line with the pool: a datacenter that is listed can be asked.
+    fn routes(&self) -> MutexGuard<'_, Routes> {
+        let mut routes = self.routes.lock().unwrap_or_else(PoisonError::into_inner);
+        let members = self.pool.members();
+        if Arc::ptr_eq(&routes.members, &members) {
+            return routes;
+        }
+        let mut found = addresses(&members);
+        found.remove(&self.config.datacenter);
+        for datacenter in found.keys() {
+            let peer = routes.peers.entry(datacenter.clone());
+            peer.or_insert_with(|| self.peer(datacenter));
+        }
+        routes.peers.retain(|datacenter, peer| {
+            let new = found.remove(datacenter).unwrap_or_default();
+            if new != peer.addresses {
+                peer.remote.servers.set_consul(new.has_consul);
+                peer.remote.servers.set(&new.alive, &new.failed);
+                peer.addresses = new;
+            }
+            peer.remote.known() > 0 || Arc::strong_count(&peer.remote) > 1
+        });
+        routes.members = members;
+        routes
+    }
+
+    fn peer(&self, datacenter: &Datacenter) -> Peer {
+        let servers = Servers::of_datacenter(datacenter, &self.calls, &self.metrics, &self.tasks);
+        let remote = Remote::new(servers, Arc::clone(&self.config));
+        Peer {
+            remote: Arc::new(remote.viewing(datacenter.clone())),
+            addresses: Addresses::default(),
+        }
+    }
+}
+
+fn is_listed(member: &Member) -> bool {
+    !matches!(member.status, MemberStatus::None | MemberStatus::Left)
+}
+
+/// Finds the addresses at which the servers of each datacenter take calls.
+fn addresses(members: &[Member]) -> BTreeMap<Datacenter, Addresses> {
+    let servers = members
+        .iter()
+        .filter(|it| is_listed(it))
+        .filter_map(tags::Server::of);
+    let servers: Vec<_> = servers.sorted_by_key(|server| server.address).collect();
+    let is_alive = |server: &tags::Server| server.status == MemberStatus::Alive;
+    let mut found: BTreeMap<_, Addresses> = BTreeMap::new();
+    for server in &servers {
+        let of_datacenter = found.entry(server.datacenter.clone()).or_default();
+        of_datacenter.has_consul |= !server.is_herald();
+        if is_alive(server) {
+            of_datacenter.alive.push(server.address);
+        } else if !servers
+            .iter()
+            .any(|it| is_alive(it) && it.address == server.address)
+        {
+            // No living server has taken its address over.
+            of_datacenter.failed.push(server.address);
+        }
+    }
+    found
+}
+
+/// Lists the local datacenter, and the others by their distance.
+pub(super) fn in_order(
+    local: Datacenter,
+    members: &[Member],
+    distance: impl Fn(&str) -> Option<Duration>,
+) -> Vec<Datacenter> {
+    let mut found: BTreeMap<Datacenter, Vec<Duration>> = BTreeMap::new();
+    for member in members.iter().filter(|it| is_listed(it)) {
+        // What a foreign agent says of itself may be no name at all.
+        let Some(Ok(datacenter)) = member.tags.get("dc").map(|name| name.parse()) else {
+            continue;
+        };
+        let distance = distance(&member.name).unwrap_or(Duration::MAX);
+        found.entry(datacenter).or_default().push(distance);
+    }
+    found.remove(&local);
+    let mut others: Vec<(Duration, Datacenter)> = found
+        .into_iter()
+        .map(|(datacenter, distances)| (median(distances), datacenter))
+        .collect();
+    others.sort_unstable();
+    // Measured distances wander, and must not swap neighbours at each call.
+    let mut nearest: Option<Duration> = None;
+    for (distance, _) in &mut others {
+        let reaches = |it: &Duration| *distance <= it.saturating_add(*it / 5 + SAME_DISTANCE);
+        *distance = *nearest.insert(nearest.filter(reaches).unwrap_or(*distance));
+    }
+    others.sort_unstable();
+    let others = others.into_iter().map(|(_, datacenter)| datacenter);
+    std::iter::once(local).chain(others).collect()
+}
+
+/// The one in the middle, the greater of two.
+fn median(mut distances: Vec<Duration>) -> Duration {
+    distances.sort_unstable();
+    let middle = distances.get(distances.len() / 2);
+    middle.copied().unwrap_or(Duration::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{IpAddr, Ipv4Addr};
+
+    use super::*;
+
+    fn server(name: &str, datacenter: &str, status: MemberStatus) -> Member {
+        Member {
+            name: name.to_owned(),
+            address: IpAddr::V4(Ipv4Addr::LOCALHOST),
+            port: 8302,
+            tags: std::sync::Arc::new([("dc".to_owned(), datacenter.to_owned())].into()),
+            status,
+            versions: [0; 6],
+        }
+    }
+
+    fn names(members: &[Member], distance: impl Fn(&str) -> Option<Duration>) -> Vec<String> {
+        let found = in_order("dc1".parse().unwrap(), members, distance);
+        found.iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn the_local_datacenter_is_known_without_members() {
+        assert_eq!(names(&[], |_| None), ["dc1"]);
+    }
+
+    #[test]
+    fn datacenters_stand_by_their_middle_server_and_the_unknown_ones_last() {
+        use MemberStatus::Alive;
+        let members = [
+            server("a.far", "far", Alive),
+            server("b.far", "far", Alive),
+            server("c.far", "far", Alive),
+            server("a.near", "near", Alive),
+            server("a.unknown", "unknown", Alive),
+            server("a.dc1", "dc1", Alive),
+        ];
+        let distance = |name: &str| match name {
+            "a.far" | "a.dc1" => Some(Duration::from_millis(1)),
+            "b.far" => Some(Duration::from_millis(90)),
+            "c.far" => Some(Duration::from_millis(80)),
+            "a.near" => Some(Duration::from_millis(20)),
+            _ => None,
+        };
+        assert_eq!(names(&members, distance), ["dc1", "near", "far", "unknown"]);
+    }
+
+    #[test]
+    fn datacenters_at_a_similar_distance_stand_by_name() {
+        let members = ["a", "b", "c"].map(|name| server(name, name, MemberStatus::Alive));
+        for (millis, expected) in [
+            ([44, 40, 38], ["dc1", "a", "b", "c"]),
+            ([3, 1, 2], ["dc1", "a", "b", "c"]),
+            ([80, 41, 40], ["dc1", "b", "c", "a"]),
+        ] {
+            let distance = |name: &str| {
+                let place = members.iter().position(|it| it.name == name)?;
+                Some(Duration::from_millis(millis[place]))
+            };
+            assert_eq!(names(&members, distance), expected);
+        }
+    }
+
+    #[test]
+    fn a_datacenter_goes_when_its_last_server_leaves_and_stays_when_that_fails() {
+        let members = [
+            server("a.gone", "gone", MemberStatus::Left),
+            server("a.failed", "failed", MemberStatus::Failed),
+            server("a.bad", "no name", MemberStatus::Alive),
+        ];
+        assert_eq!(names(&members, |_| None), ["dc1", "failed"]);
+    }
+}

@@ -1,0 +1,210 @@
+//! Reads and writes entries of the catalog for the agent's own parts, such as anti-entropy.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use futures_util::future::try_join_all;
+
+use herald_store::State;
+use herald_store::catalog::{Deregistration, Operation};
+use herald_types::{Index, NodeId, NodeName, RequestContext};
+
+use super::authorize::{Resource, Right};
+use super::call::{Api, Route};
+use super::error::MethodError;
+use super::forward::Excerpt;
+use super::methods::register::{Deregister, Register, rights_to_deregister, rights_to_register};
+
+/// Calls that are under way at a time.
+const UNDER_WAY_MAX: usize = 16;
+
+/// What an operation changes: a node, and one of its entries. `None` stands for the node itself,
+/// and with it for all on it.
+type EntryKey = (NodeName, Option<String>);
+
+impl Api {
+    /// Gives a state that has at least `excerpt`, without a long poll. Nothing is redacted, so the
+    /// caller needs the right to read all services.
+    ///
+    /// # Errors
+    /// [`MethodError`].
+    pub async fn excerpt(
+        &self,
+        context: &RequestContext,
+        excerpt: Excerpt<'_>,
+    ) -> Result<Arc<State>, MethodError> {
+        let route = self.route(context)?;
+        self.authorize(
+            context,
+            &[
+                Resource::NODE.read(excerpt.node()),
+                Resource::SERVICE.read(""),
+            ],
+        )?;
+        let context = RequestContext {
+            index: None,
+            ..context.clone()
+        };
+        Ok(match route {
+            Route::Here(server) => server.long_poll(&context, &[]).await?.0,
+            Route::Forward(remote) => Arc::new(remote.excerpt(&context, excerpt).await?),
+        })
+    }
+
+    /// Gives this server's state as it is, also without a leader, to an operator.
+    ///
+    /// # Errors
+    /// The caller is no operator, or this is a client agent.
+    pub fn replica(&self, context: &RequestContext) -> Result<Arc<State>, MethodError> {
+        self.authorize(context, &[Resource::OPERATOR.read("")])?;
+        Ok(self.server()?.reader.state())
+    }
+
+    /// Applies `operations`: atomically on a server. A client agent makes a call for each, in their order
+    /// where they change the same entry, and returns the index 0.
+    ///
+    /// # Errors
+    /// [`MethodError`]; on a client agent some of the operations may have been applied.
+    pub async fn apply(
+        &self,
+        context: &RequestContext,
+        operations: Vec<Operation>,
+    ) -> Result<Index, MethodError> {
+        if let Route::Here(server) = self.route(context)? {
+            self.authorize(context, &rights(&operations, &server.reader.state()))?;
+            return Ok(server.commit(context, operations).await?.0);
+        }
+        let machine = operations.iter().find_map(|operation| match operation {
+            Operation::Own(_, id) => Some(*id),
+            _ => None,
+        });
+        let mut rest = &operations[..];
+        while !rest.is_empty() {
+            let together;
+            (together, rest) = rest.split_at(independent(rest));
+            let mut calls = Vec::new();
+            for operation in together {
+                calls.push(self.forward(context, machine, operation.clone()));
+            }
+            try_join_all(calls).await?;
+        }
+        Ok(Index::ZERO)
+    }
+
+    async fn forward(
+        &self,
+        context: &RequestContext,
+        machine: Option<NodeId>,
+        operation: Operation,
+    ) -> Result<(), MethodError> {
+        match operation {
+            Operation::Register(registration) => {
+                self.write(context, Register::from(*registration)).await
+            }
+            Operation::Deregister(what) => self.write(context, Deregister::by(machine, what)).await,
+            // The machine's id travels with each of the other calls, and only servers doubt.
+            Operation::Own(..) | Operation::Doubt(..) => Ok(()),
+        }
+    }
+}
+
+fn rights<'a>(operations: &'a [Operation], state: &'a State) -> Vec<Right<'a>> {
+    let rights = operations.iter().flat_map(|operation| match operation {
+        Operation::Register(registration) => rights_to_register(registration, state),
+        Operation::Deregister(what) => rights_to_deregister(what, state),
+        Operation::Own(node, _) => vec![Resource::NODE.read(node.as_str())],
+        Operation::Doubt(..) => vec![Resource::NODE.write("")],
+    });
+    rights.collect()
+}
+
+/// How many of the first operations change different entries; at least one, at most
+/// [`UNDER_WAY_MAX`].
+fn independent(operations: &[Operation]) -> usize {
+    let mut seen: HashSet<EntryKey> = HashSet::new();
+    let mut nodes: HashSet<NodeName> = HashSet::new();
+    for (count, operation) in operations.iter().enumerate() {
+        let touched = touched(operation);
+        let clashes = |(node, entry): &EntryKey| match entry {
+            None => nodes.contains(node),
+            Some(_) => {
+                seen.contains(&(node.clone(), entry.clone()))
+                    || seen.contains(&(node.clone(), None))
+            }
+        };
+        if count == UNDER_WAY_MAX || touched.iter().any(clashes) {
+            return count.max(1);
+        }
+        nodes.extend(touched.iter().map(|(node, _)| node.clone()));
+        seen.extend(touched);
+    }
+    operations.len()
+}
+
+/// What an operation changes. Ids are told apart without regard to case, as the catalog does.
+fn touched(operation: &Operation) -> Vec<EntryKey> {
+    let service = |id: &str| Some(format!("service {}", id.to_ascii_lowercase()));
+    let check = |id: &str| Some(format!("check {}", id.to_ascii_lowercase()));
+    match operation {
+        Operation::Register(registration) => {
+            let node = || registration.node.name.clone();
+            let of_service = registration.service.as_ref();
+            let mut touched: Vec<EntryKey> = of_service
+                .map(|it| (node(), service(it.id.as_str())))
+                .into_iter()
+                .collect();
+            for it in &registration.checks {
+                touched.push((node(), check(it.id.as_str())));
+                let owner = it.service_id.as_ref();
+                touched.extend(owner.map(|id| (node(), service(id.as_str()))));
+            }
+            if touched.is_empty() {
+                touched.push((node(), None));
+            }
+            touched
+        }
+        // Whose check it is, is not known here.
+        Operation::Deregister(Deregistration::Node(node) | Deregistration::Check(node, _)) => {
+            vec![(node.clone(), None)]
+        }
+        Operation::Deregister(Deregistration::Service(node, id)) => {
+            vec![(node.clone(), service(id.as_str()))]
+        }
+        Operation::Own(..) | Operation::Doubt(..) => Vec::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn service(node: &str, id: &str) -> Operation {
+        Operation::Deregister(Deregistration::Service(
+            node.parse().unwrap(),
+            id.parse().unwrap(),
+        ))
+    }
+
+    fn node(node: &str) -> Operation {
+        Operation::Deregister(Deregistration::Node(node.parse().unwrap()))
+    }
+
+    #[test]
+    fn operations_on_different_entries_go_together() {
+        assert_eq!(independent(&[service("a", "x"), service("a", "y")]), 2);
+        assert_eq!(independent(&[node("a"), node("b"), service("c", "x")]), 3);
+        let many: Vec<_> = (0..40).map(|n| service("a", &format!("s{n}"))).collect();
+        assert_eq!(independent(&many), UNDER_WAY_MAX);
+    }
+
+    #[test]
+    fn operations_on_one_entry_keep_their_order() {
+        assert_eq!(independent(&[service("a", "x"), service("A", "X")]), 1);
+        assert_eq!(independent(&[node("a"), service("a", "x")]), 1);
+        assert_eq!(independent(&[service("a", "x"), node("a")]), 1);
+        assert_eq!(
+            independent(&[service("b", "x"), service("a", "x"), node("b")]),
+            2
+        );
+    }
+}

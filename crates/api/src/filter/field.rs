@@ -1,0 +1,290 @@
+//! The fields that rows have, and under which selectors each kind of row shows them.
+
+use herald_types::{ShortText, TaggedAddresses};
+
+use super::row::{
+    CatalogRow, CheckRow, HealthRow, MemberRow, NodeRow, ServiceRow, Value, check_row,
+};
+use super::syntax::Selector;
+
+/// Stands for the places of a service that has none.
+static NO_PLACES: TaggedAddresses = TaggedAddresses::new();
+
+/// Something that a filter takes or leaves.
+pub trait Row {
+    /// Which selectors it has.
+    const KIND: RowKind;
+
+    /// The value of one of its fields; `Value::Nothing` for one that it does not have.
+    fn value(&self, field: Field) -> Value<'_>;
+
+    /// Whether `holds` for any of its checks, where it has a list of them.
+    fn any_check(&self, holds: impl Fn(&CheckRow<'_>) -> bool) -> bool {
+        let _ = holds;
+        false
+    }
+}
+
+/// A field of a row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Field {
+    /// Of the node.
+    Node(NodeField),
+    /// Of the service instance.
+    Service(ServiceField),
+    /// Of the check; where a row has several, of each.
+    Check(CheckField),
+    /// All checks of the row.
+    Checks,
+    /// Of the member of a gossip pool.
+    Member(MemberField),
+}
+
+/// The type of a field, which decides its operators.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// `== != in contains matches`; `in` and `contains` look for a part of the text.
+    Text,
+    /// `== !=`
+    Number,
+    /// `== !=`
+    Switch,
+    /// `in contains` an element, `is empty`.
+    Texts,
+    /// Texts by key: `in contains` a key, `is empty`; a text below each key.
+    Pairs,
+    /// Addresses with ports by key: as [`Kind::Pairs`], with `Address` and `Port` below each key.
+    Places,
+    /// Nothing; only what is below it.
+    Place,
+    /// `is empty`; below it, a condition holds if it does for any element.
+    List,
+}
+
+/// Which rows a filter is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RowKind {
+    /// `catalog/nodes`.
+    Node,
+    /// `agent/services`, and services below a node.
+    Service,
+    /// Checks.
+    Check,
+    /// `catalog/service`: an instance with its node.
+    Catalog,
+    /// `health/service`: an instance with its node and checks.
+    Health,
+    /// `agent/members`.
+    Member,
+}
+
+/// Declares the fields of a row: for each its variant, its selector, its [`Kind`] and its value.
+/// The variants make reading a field one `match`, which is inlined where a function pointer is not.
+macro_rules! fields {
+    ($kind:ident: $fields:ident of $row:ident: $type:ident {
+        $($field:ident $name:literal: $holds:ident = $value:expr,)*
+    }) => {
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum $fields { $($field),* }
+
+        impl<'a> $type<'a> {
+            const COLUMNS: &'static [(&'static str, Field, Kind)] =
+                &[$(($name, Field::$kind($fields::$field), Kind::$holds)),*];
+
+            /// The value of a field, borrowed from the catalog and not from this row.
+            fn value_of(&self, field: Field) -> Value<'a> {
+                let $row = self;
+                match field {
+                    $(Field::$kind($fields::$field) => $value,)*
+                    _ => Value::Nothing,
+                }
+            }
+        }
+
+        impl Row for $type<'_> {
+            const KIND: RowKind = RowKind::$kind;
+
+            fn value(&self, field: Field) -> Value<'_> {
+                self.value_of(field)
+            }
+        }
+    };
+}
+
+fields!(Node: NodeField of row: NodeRow {
+    Id "ID": Text = match row.node.id {
+        Some(id) => Value::Short(ShortText::new(format_args!("{id}"))),
+        None => Value::Text(""),
+    },
+    Name "Node": Text = Value::Text(row.node.name.as_str()),
+    Address "Address": Text = Value::from(&row.node.address),
+    Datacenter "Datacenter": Text = Value::Text(row.datacenter.as_str()),
+    TaggedAddresses "TaggedAddresses": Pairs = Value::Addresses(&row.node.tagged_addresses),
+    Meta "Meta": Pairs = Value::Meta(&row.node.meta),
+});
+
+fields!(Service: ServiceField of row: ServiceRow {
+    Id "ID": Text = Value::Text(row.0.id.as_str()),
+    Name "Service": Text = Value::Text(row.0.name.as_str()),
+    Tags "Tags": Texts = Value::Texts(&row.0.tags),
+    Address "Address": Text = Value::from(&row.0.address),
+    TaggedAddresses "TaggedAddresses": Places =
+        Value::Places(row.0.tagged_addresses.as_deref().unwrap_or(&NO_PLACES)),
+    Meta "Meta": Pairs = Value::Meta(&row.0.meta),
+    Port "Port": Number = Value::Number(row.0.port.into()),
+    WeightPassing "Weights.Passing": Number = Value::Number(row.0.weights.passing.into()),
+    WeightWarning "Weights.Warning": Number = Value::Number(row.0.weights.warning.into()),
+    EnableTagOverride "EnableTagOverride": Switch = Value::Switch(row.0.enable_tag_override),
+    // The service mesh: clients know these fields, which have no content here.
+    Kind "Kind": Text = Value::Text(""),
+    DestinationName "Proxy.DestinationServiceName": Text = Value::Text(""),
+    DestinationId "Proxy.DestinationServiceID": Text = Value::Text(""),
+    LocalAddress "Proxy.LocalServiceAddress": Text = Value::Text(""),
+    LocalPort "Proxy.LocalServicePort": Number = Value::Number(0),
+    Upstreams "Proxy.Upstreams": List = Value::List { is_empty: true },
+    GatewayMode "Proxy.MeshGateway.Mode": Text = Value::Text(""),
+    ExposeChecks "Proxy.Expose.Checks": Switch = Value::Switch(false),
+    ExposePaths "Proxy.Expose.Paths": List = Value::List { is_empty: true },
+    Native "Connect.Native": Switch = Value::Switch(false),
+});
+
+fields!(Check: CheckField of row: CheckRow {
+    Node "Node": Text = Value::Text(row.node),
+    Id "CheckID": Text = Value::Text(row.check.id.as_str()),
+    Name "Name": Text = Value::Text(&row.check.name),
+    Status "Status": Text = Value::Text(row.check.status.as_str()),
+    Notes "Notes": Text = Value::Text(&row.check.notes),
+    Output "Output": Text = Value::Text(&row.check.output),
+    ServiceId "ServiceID": Text =
+        Value::Text(row.check.service_id.as_ref().map_or("", |id| id.as_str())),
+    ServiceName "ServiceName": Text = Value::Text(row.service_name),
+    ServiceTags "ServiceTags": Texts = Value::Texts(row.service_tags),
+    Type "Type": Text = Value::Text(row.check.check_type.as_str()),
+});
+
+fields!(Member: MemberField of row: MemberRow {
+    Name "Name": Text = Value::Text(&row.0.name),
+    Port "Port": Number = Value::Number(row.0.port.into()),
+    Tags "Tags": Pairs = Value::Tags(&row.0.tags),
+    Status "Status": Number = Value::Number(row.0.status as i64),
+    ProtocolMin "ProtocolMin": Number = Value::Number(row.0.versions[0].into()),
+    ProtocolMax "ProtocolMax": Number = Value::Number(row.0.versions[1].into()),
+    ProtocolCur "ProtocolCur": Number = Value::Number(row.0.versions[2].into()),
+    DelegateMin "DelegateMin": Number = Value::Number(row.0.versions[3].into()),
+    DelegateMax "DelegateMax": Number = Value::Number(row.0.versions[4].into()),
+    DelegateCur "DelegateCur": Number = Value::Number(row.0.versions[5].into()),
+});
+
+impl Row for CatalogRow<'_> {
+    const KIND: RowKind = RowKind::Catalog;
+
+    fn value(&self, field: Field) -> Value<'_> {
+        match field {
+            Field::Node(_) => self.node.value(field),
+            _ => self.service.value(field),
+        }
+    }
+}
+
+impl Row for HealthRow<'_> {
+    const KIND: RowKind = RowKind::Health;
+
+    fn value(&self, field: Field) -> Value<'_> {
+        match field {
+            Field::Node(_) => {
+                let (node, datacenter) = (&*self.node.node, self.datacenter);
+                NodeRow { node, datacenter }.value_of(field)
+            }
+            Field::Checks => {
+                let mut of_node = self.node.node_checks();
+                let is_empty = self.instance.checks.is_empty() && of_node.next().is_none();
+                Value::List { is_empty }
+            }
+            _ => ServiceRow(&self.instance.service).value_of(field),
+        }
+    }
+
+    fn any_check(&self, holds: impl Fn(&CheckRow<'_>) -> bool) -> bool {
+        let row = |check, owner| check_row(self.node, check, owner);
+        let mut of_node = self.node.node_checks();
+        let mut own = self.instance.checks.iter();
+        of_node.any(|entry| holds(&row(&entry.check, None)))
+            || own.any(|entry| holds(&row(&entry.check, Some(self.instance))))
+    }
+}
+
+impl RowKind {
+    /// The selector under which these rows show the field called `name`, if they have it.
+    fn selector(self, field: Field, name: &str) -> Option<String> {
+        Some(match (self, field) {
+            (Self::Catalog, Field::Node(NodeField::Meta)) => "NodeMeta".to_owned(),
+            (Self::Catalog, Field::Service(ServiceField::Name)) => "ServiceName".to_owned(),
+            (Self::Catalog, Field::Service(_)) => format!("Service{name}"),
+            (Self::Health, Field::Node(_)) => format!("Node.{name}"),
+            (Self::Health, Field::Service(_)) => format!("Service.{name}"),
+            (Self::Health, Field::Check(_)) => format!("Checks.{name}"),
+            (Self::Node | Self::Catalog, Field::Node(_))
+            | (Self::Service, Field::Service(_))
+            | (Self::Check, Field::Check(_))
+            | (Self::Member, Field::Member(_))
+            | (Self::Health, Field::Checks) => name.to_owned(),
+            _ => return None,
+        })
+    }
+}
+
+/// The field, or part of a field, that a selector names.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct SelectorTarget {
+    pub(super) field: Field,
+    pub(super) part: Part,
+    /// The type of that part.
+    pub(super) kind: Kind,
+    /// Whether a row has several of them, of which any may fulfil a condition.
+    pub(super) each: bool,
+}
+
+/// The whole field, or something below it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Part {
+    Whole,
+    /// The value with this key.
+    Key(Box<str>),
+    /// The address of the place with this key.
+    KeyAddress(Box<str>),
+    /// The port of the place with this key.
+    KeyPort(Box<str>),
+}
+
+impl SelectorTarget {
+    /// Looks `selector` up in rows of this kind.
+    pub(super) fn find(rows: RowKind, selector: &Selector) -> Option<Self> {
+        let checks = [("Checks", Field::Checks, Kind::List)];
+        let columns = [
+            NodeRow::COLUMNS,
+            ServiceRow::COLUMNS,
+            CheckRow::COLUMNS,
+            MemberRow::COLUMNS,
+        ];
+        let mut columns = columns.into_iter().flatten().chain(&checks);
+        let parts: Vec<&str> = selector.0.iter().map(String::as_str).collect();
+        columns.find_map(|&(name, field, kind)| {
+            let name = rows.selector(field, name)?;
+            let name: Vec<&str> = name.split('.').collect();
+            let (part, kind) = match (kind, parts.strip_prefix(name.as_slice())?) {
+                (_, []) => (Part::Whole, kind),
+                (Kind::Pairs, &[key]) => (Part::Key(key.into()), Kind::Text),
+                (Kind::Places, &[key]) => (Part::Key(key.into()), Kind::Place),
+                (Kind::Places, &[key, "Address"]) => (Part::KeyAddress(key.into()), Kind::Text),
+                (Kind::Places, &[key, "Port"]) => (Part::KeyPort(key.into()), Kind::Number),
+                _ => return None,
+            };
+            Some(Self {
+                field,
+                part,
+                kind,
+                each: rows == RowKind::Health && matches!(field, Field::Check(_)),
+            })
+        })
+    }
+}

@@ -1,0 +1,116 @@
+//! Rows as filters see them: values borrowed from the catalog, and from this agent's own services
+//! and checks.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use herald_store::catalog::{Instance, NodeEntry};
+use herald_types::{
+    Address, Check, Datacenter, Member, Meta, Node, Service, ShortText, TaggedAddresses,
+};
+
+/// The value of a field.
+#[derive(Clone, Copy, Debug)]
+pub enum Value<'a> {
+    /// A text.
+    Text(&'a str),
+    /// An address or id as text; the longest is an IPv6 address with an embedded IPv4 one.
+    Short(ShortText<45>),
+    /// A number.
+    Number(i64),
+    /// Yes or no.
+    Switch(bool),
+    /// Several texts.
+    Texts(&'a [Arc<str>]),
+    /// Metadata.
+    Meta(&'a Meta),
+    /// The gossip tags of a member.
+    Tags(&'a BTreeMap<String, String>),
+    /// Addresses by label.
+    Addresses(&'a BTreeMap<Box<str>, Address>),
+    /// Addresses with ports by label.
+    Places(&'a TaggedAddresses),
+    /// A list of which only this is known here: whether it has no elements.
+    List {
+        /// No elements.
+        is_empty: bool,
+    },
+    /// No such field.
+    Nothing,
+}
+
+impl<'a> From<&'a Address> for Value<'a> {
+    fn from(address: &'a Address) -> Self {
+        match address {
+            Address::None => Self::Text(""),
+            Address::V4(ip) => Self::Short(ShortText::new(format_args!("{ip}"))),
+            Address::V6(ip) => Self::Short(ShortText::new(format_args!("{ip}"))),
+            Address::Text(text) => Self::Text(text),
+        }
+    }
+}
+
+/// A node.
+#[derive(Clone, Copy, Debug)]
+pub struct NodeRow<'a> {
+    /// The node.
+    pub node: &'a Node,
+    /// Its datacenter.
+    pub datacenter: &'a Datacenter,
+}
+
+/// A member of a gossip pool.
+#[derive(Clone, Copy, Debug)]
+pub struct MemberRow<'a>(pub &'a Member);
+
+/// A service instance by itself.
+#[derive(Clone, Copy, Debug)]
+pub struct ServiceRow<'a>(pub &'a Service);
+
+/// A check with name and tags of the instance it belongs to.
+#[derive(Clone, Copy, Debug)]
+pub struct CheckRow<'a> {
+    /// Name of its node.
+    pub node: &'a str,
+    /// The check.
+    pub check: &'a Check,
+    /// Name of its service; empty for a check of the node.
+    pub service_name: &'a str,
+    /// Tags of its service.
+    pub service_tags: &'a [Arc<str>],
+}
+
+/// A check of the catalog: of `owner`, or of the node itself.
+pub fn check_row<'a>(
+    node: &'a NodeEntry,
+    check: &'a Check,
+    owner: Option<&'a Instance>,
+) -> CheckRow<'a> {
+    let service = owner.map(|owner| &*owner.service);
+    CheckRow {
+        node: node.node.name.as_str(),
+        check,
+        service_name: service.map_or("", |service| service.name.as_str()),
+        service_tags: service.map_or(&[], |service| &service.tags),
+    }
+}
+
+/// An instance with its node, as in `catalog/service`.
+#[derive(Clone, Copy, Debug)]
+pub struct CatalogRow<'a> {
+    /// The node.
+    pub node: NodeRow<'a>,
+    /// The instance.
+    pub service: ServiceRow<'a>,
+}
+
+/// An instance with its node and the checks that decide about it, as in `health/service`.
+#[derive(Clone, Copy, Debug)]
+pub struct HealthRow<'a> {
+    /// The node with its checks.
+    pub node: &'a NodeEntry,
+    /// The instance with its own.
+    pub instance: &'a Instance,
+    /// Their datacenter.
+    pub datacenter: &'a Datacenter,
+}

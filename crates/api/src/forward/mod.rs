@@ -1,0 +1,240 @@
+//! Forwards calls: from a client agent to its servers, and from a server to another datacenter. A read
+//! keeps its selectors.
+//!
+//! Owns when a call is repeated; `servers` has the connections. `excerpt` and `picture` make fragments of the catalog from answers, for
+//! the agent's own parts and for DNS.
+//!
+//! **Invariant**: a read is repeated at another server when its connection breaks, a write only
+//! where nothing was sent or no leader took it.
+//! **Invariant**: the index of an answer is that of the servers.
+//!
+//! Source: what agents of Consul were seen to call.
+
+mod excerpt;
+mod picture;
+mod retries;
+mod servers;
+#[cfg(test)]
+mod tests;
+
+use std::borrow::Cow;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{Either, select};
+
+pub use self::excerpt::Excerpt;
+use self::retries::Retries;
+use self::servers::Reach;
+pub use self::servers::Servers;
+use super::error::is_lost_hop;
+use super::wire::{Header, QueryMeta, WriteHeader, decode, with_header};
+use super::{Config, MethodError};
+use herald_base::clock;
+use herald_rpc::{CallError, Caller, CallerError};
+use herald_types::{Consistency, Datacenter, Index, RequestContext};
+
+/// Longest time for a call that does not block, the wait for a leader included.
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Longest time for a read in another datacenter, besides the wait of a long poll.
+const WAN_READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time after which such a read also goes to a second server, unless it is a long poll.
+const HEDGE: Duration = Duration::from_secs(1);
+/// Pause before a read is repeated that a server of Consul could not pass on to its leader.
+const LOST_LEADER_PAUSE: Duration = Duration::from_millis(250);
+
+/// The servers with what this agent knows of itself.
+#[derive(Clone, Debug)]
+pub(super) struct Remote {
+    pub(super) servers: Servers,
+    config: Arc<Config>,
+    /// The other datacenter that views read from.
+    viewed: Option<Datacenter>,
+}
+
+impl Remote {
+    pub(super) fn new(servers: Servers, config: Arc<Config>) -> Self {
+        Self {
+            servers,
+            config,
+            viewed: None,
+        }
+    }
+
+    /// Makes it the source of the views of another datacenter.
+    pub(super) fn viewing(self, datacenter: Datacenter) -> Self {
+        Self {
+            viewed: Some(datacenter),
+            ..self
+        }
+    }
+
+    /// Number of servers that can be asked.
+    pub(super) fn known(&self) -> usize {
+        self.servers.len()
+    }
+
+    /// Lists the living servers by address.
+    pub(super) fn addresses(&self) -> Vec<SocketAddr> {
+        self.servers.rotation.all()
+    }
+
+    /// Whether the servers may be Consul's.
+    pub(super) fn asks_consul(&self) -> bool {
+        self.servers.has_consul()
+    }
+
+    /// Forwards a read, which is a long poll if the context has an index.
+    pub(super) async fn read(
+        &self,
+        context: &RequestContext,
+        method: &str,
+        request: &[u8],
+    ) -> Result<Vec<u8>, MethodError> {
+        let (servers, is_stale) = (&self.servers, context.consistency == Consistency::Stale);
+        let (caller, wait) = match context.index.filter(|index| *index > Index::ZERO) {
+            Some(_) if is_stale => (&servers.waits, self.config.wait(context)),
+            Some(_) => (&servers.fresh_waits, self.config.wait(context)),
+            None => (&servers.calls, Duration::ZERO),
+        };
+        let asked = servers.rotation.first();
+        let answer = self.ask(caller, context, wait, method, request).await?;
+        // A server without a leader sees no change, so the caller's next query goes to another one.
+        if let Some(server) = asked.filter(|_| is_stale && !wait.is_zero())
+            && servers.reach != Reach::Relayed
+            && decode::<QueryMeta<'_>>(&answer).is_ok_and(|meta| !meta.known_leader)
+        {
+            servers.rotation.failed(server);
+        }
+        Ok(answer)
+    }
+
+    /// Sends a read to one server, and to no other after a failure.
+    pub(super) async fn read_at(
+        &self,
+        server: SocketAddr,
+        context: &RequestContext,
+        method: &str,
+        request: &[u8],
+    ) -> Result<Vec<u8>, MethodError> {
+        // A short wait: the caller may give up, and the server then still holds the call.
+        let header = Header::new(
+            context,
+            self.config.datacenter_of(context),
+            Duration::from_secs(1),
+        );
+        let (request, deadline) = (
+            with_header(request, &header)?,
+            clock::now() + timeout(context, CALL_TIMEOUT),
+        );
+        let answer = self
+            .servers
+            .calls
+            .pool()
+            .call(server, method, &request, deadline)
+            .await;
+        Ok(answer.map_err(CallerError::Call)?)
+    }
+
+    /// Forwards a write.
+    pub(super) async fn write(
+        &self,
+        context: &RequestContext,
+        method: &str,
+        request: &[u8],
+    ) -> Result<Vec<u8>, MethodError> {
+        let mut header = WriteHeader::new(context, self.config.datacenter_of(context));
+        header.has_crossed = self.servers.reach == Reach::Wan;
+        let request = with_header(request, &header)?;
+        let deadline = clock::now() + timeout(context, CALL_TIMEOUT);
+        Ok(self.servers.calls.call(method, &request, deadline).await?)
+    }
+
+    /// Sends a read. In another datacenter, a second server gets it too if the first one is slow.
+    async fn ask(
+        &self,
+        caller: &Caller,
+        context: &RequestContext,
+        wait: Duration,
+        method: &str,
+        request: &[u8],
+    ) -> Result<Vec<u8>, MethodError> {
+        let rotation = &self.servers.rotation;
+        let ask = |limit| self.ask_in_turn(caller, context, (wait, limit), method, request);
+        if self.servers.reach != Reach::Wan {
+            return ask(timeout(context, CALL_TIMEOUT)).await;
+        }
+        let limit = timeout(context, WAN_READ_TIMEOUT);
+        let Some(server) = rotation
+            .first()
+            .filter(|_| wait.is_zero() && rotation.len() > 1)
+        else {
+            return Box::pin(ask(limit)).await;
+        };
+        let (mut first, patience) = (Box::pin(ask(limit)), HEDGE.min(limit / 2));
+        if let Ok(answer) = tokio::time::timeout(patience, &mut first).await {
+            return answer;
+        }
+        rotation.failed(server);
+        let second = Box::pin(ask(limit.saturating_sub(patience)));
+        match select(first, second).await {
+            Either::Left((Ok(answer), _)) | Either::Right((Ok(answer), _)) => Ok(answer),
+            Either::Left((Err(error), other)) | Either::Right((Err(error), other)) => {
+                other.await.or(Err(error))
+            }
+        }
+    }
+
+    /// Sends a read, and again to the next server whenever its connection breaks.
+    async fn ask_in_turn(
+        &self,
+        caller: &Caller,
+        context: &RequestContext,
+        (wait, limit): (Duration, Duration),
+        method: &str,
+        request: &[u8],
+    ) -> Result<Vec<u8>, MethodError> {
+        let until = clock::now() + wait;
+        // Servers add up to a sixteenth of jitter.
+        let deadline = until + wait / 16 + limit;
+        let request = || {
+            // Each server in turn gets what is left of the wait.
+            let left = until.saturating_duration_since(clock::now());
+            let mut header = Header::new(context, self.config.datacenter_of(context), left);
+            header.shared.has_crossed = self.servers.reach == Reach::Wan;
+            Cow::Owned(with_header(request, &header).expect("requests of reads are shallow maps"))
+        };
+        let (mut retries, mut patience) = (Retries::default(), limit);
+        let servers = self.servers.len();
+        loop {
+            if context.consistency != Consistency::Stale {
+                self.servers.calls.ensure_reachable().await?;
+            }
+            let (asked, sent) = (self.servers.rotation.first(), clock::now());
+            match caller.call_anew(method, &request, deadline).await {
+                Err(CallerError::Call(CallError::Broken(error)))
+                    if retries.allow(servers, sent, clock::now()) && clock::now() < deadline =>
+                {
+                    tracing::debug!("{method} is asked again: {error}");
+                }
+                Err(CallerError::Call(CallError::Remote(text)))
+                    if self.servers.reach == Reach::Wan
+                        && is_lost_hop(&text)
+                        && !patience.is_zero()
+                        && clock::now() + LOST_LEADER_PAUSE < deadline =>
+                {
+                    asked.inspect(|server| self.servers.rotation.failed(*server));
+                    patience = patience.saturating_sub(LOST_LEADER_PAUSE);
+                    tokio::time::sleep(LOST_LEADER_PAUSE).await;
+                }
+                answer => return Ok(answer?),
+            }
+        }
+    }
+}
+
+/// Longest time for an answer, besides the wait of a long poll.
+fn timeout(context: &RequestContext, most: Duration) -> Duration {
+    context.deadline.unwrap_or(most).min(most)
+}

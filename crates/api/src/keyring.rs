@@ -1,0 +1,372 @@
+//! The keys that encrypt gossip: how the members of both pools are asked, and what their answers
+//! come to.
+
+use std::collections::BTreeMap;
+
+use data_encoding::BASE64;
+use futures_util::future::join_all;
+
+use herald_gossip::membership::Membership;
+use herald_gossip::pool::{KeyReport, Pool, PoolError};
+use herald_gossip::serf::KeyOperation;
+use herald_types::{Datacenter, RequestContext};
+
+use super::server::Server;
+use super::wire::{
+    KEYRING_OPERATION, KeyringReply, KeyringRequest, KeyringResponse, Map, decode, encode,
+};
+use super::{Api, MethodError};
+
+/// The reason why another datacenter is not asked.
+const UNVERIFIED: &str = "not asked, since keys travel only over TLS with verified certificates \
+    (verify_outgoing and verify_incoming): repeat the command on a server there";
+
+/// Most members that repeat each answer.
+pub const RELAY_FACTOR_MAX: u8 = 5;
+
+/// More members than [`RELAY_FACTOR_MAX`] were to repeat each answer. None was asked. The text is
+/// that of Consul.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("Relay factor must be in range: [0, {RELAY_FACTOR_MAX}]")]
+pub struct RelayFactorError;
+
+/// How members are asked.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct KeyQueryOptions {
+    /// Members that repeat each answer: 0 to [`RELAY_FACTOR_MAX`].
+    relay_factor: u8,
+    /// Whether only the LAN pool is asked.
+    lan_only: bool,
+}
+
+impl KeyQueryOptions {
+    /// Asks so that `relay_factor` members repeat each answer; only the LAN pool if `lan_only`.
+    ///
+    /// # Errors
+    /// [`RelayFactorError`].
+    pub fn new(relay_factor: u8, lan_only: bool) -> Result<Self, RelayFactorError> {
+        if relay_factor > RELAY_FACTOR_MAX {
+            return Err(RelayFactorError);
+        }
+        Ok(Self {
+            relay_factor,
+            lan_only,
+        })
+    }
+}
+
+/// What the members of one pool answered.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PoolKeys {
+    /// Whether it is the pool of all datacenters.
+    pub wan: bool,
+    /// The datacenter of the server that asked the members.
+    pub datacenter: Datacenter,
+    /// What members say besides, by name.
+    pub messages: BTreeMap<String, String>,
+    /// Members that have each key, in base64.
+    pub keys: BTreeMap<String, usize>,
+    /// Members that encrypt with each key; those that name none, which is all of them unless they
+    /// were asked for a list, are counted under the empty text.
+    pub primary_keys: BTreeMap<String, usize>,
+    /// Members that were asked.
+    pub members: usize,
+    /// Why it did not succeed everywhere.
+    pub error: Option<String>,
+}
+
+impl Api {
+    /// Has the members of both pools do something with their keys, and gives their answers: those
+    /// of the WAN pool first, if it was asked, and those of the other datacenters last.
+    pub async fn ask_keys(
+        &self,
+        context: &RequestContext,
+        membership: &Membership,
+        operation: &KeyOperation,
+        asking: KeyQueryOptions,
+    ) -> Vec<PoolKeys> {
+        let wan = membership.wan.as_ref().filter(|_| !asking.lan_only);
+        let ask = async |pool: &Pool| pool.keys(operation.clone(), asking.relay_factor).await;
+        let ask_wan = async {
+            match wan {
+                Some(pool) => Some(ask(pool).await),
+                None => None,
+            }
+        };
+        let server = self.server().ok().filter(|_| !asking.lan_only);
+        let others = server.iter().flat_map(|server| {
+            let others = server.datacenters().into_iter().skip(1);
+            others.map(|it| server.ask_keys_of(it, context, request(operation, asking)))
+        });
+        let others = join_all(others.collect::<Vec<_>>());
+        let (wan, lan, others) = tokio::join!(ask_wan, ask(&membership.lan), others);
+        let answer = |wan, report| PoolKeys::new(wan, self.datacenter(), report);
+        let wan = wan.map(|report| answer(true, report));
+        wan.into_iter()
+            .chain([answer(false, lan)])
+            .chain(others)
+            .collect()
+    }
+}
+
+impl Server {
+    /// Has a server of another datacenter ask its LAN pool.
+    async fn ask_keys_of(
+        &self,
+        datacenter: Datacenter,
+        context: &RequestContext,
+        request: Vec<u8>,
+    ) -> PoolKeys {
+        let mut answer = PoolKeys::empty(false, &datacenter);
+        let context = RequestContext {
+            datacenter: Some(datacenter.clone()),
+            ..context.clone()
+        };
+        let asked = async {
+            if !self.across.as_ref().is_some_and(|wan| wan.is_verified()) {
+                return Err(MethodError::invalid(UNVERIFIED));
+            }
+            let remote = self.remote(&datacenter)?;
+            let octets = remote.write(&context, KEYRING_OPERATION, &request).await?;
+            let responses = decode::<KeyringReply<'_>>(&octets)?.responses;
+            let lan = responses.into_iter().find(|response| !response.wan);
+            answer.take(lan.ok_or(MethodError::invalid("its server has asked no pool"))?);
+            Ok(())
+        };
+        if let Err(error) = asked.await {
+            answer.error = Some(error.to_string());
+        }
+        answer
+    }
+}
+
+/// Encodes the request to another datacenter.
+fn request(operation: &KeyOperation, asking: KeyQueryOptions) -> Vec<u8> {
+    let (name, key): (_, &[u8]) = match operation {
+        KeyOperation::List => ("list", &[]),
+        KeyOperation::Install(key) => ("install", key),
+        KeyOperation::Use(key) => ("use", key),
+        KeyOperation::Remove(key) => ("remove", key),
+    };
+    encode(&KeyringRequest {
+        forwarded: true,
+        key: BASE64.encode(key).into(),
+        operation: name.into(),
+        relay_factor: asking.relay_factor,
+        ..KeyringRequest::default()
+    })
+}
+
+impl PoolKeys {
+    /// Names the pool for people.
+    pub fn pool(&self) -> String {
+        if self.wan {
+            return "WAN".to_owned();
+        }
+        format!("{} (LAN)", self.datacenter)
+    }
+
+    /// Gives it the form of the agent RPC.
+    pub(super) fn response(&self) -> KeyringResponse<'_> {
+        fn counts(counts: &BTreeMap<String, usize>) -> Map<'_, u64> {
+            Map(counts
+                .iter()
+                .map(|(key, count)| (key.into(), *count as u64))
+                .collect())
+        }
+        let messages = self.messages.iter();
+        KeyringResponse {
+            datacenter: self.datacenter.as_str().into(),
+            error: self.error.as_deref().unwrap_or_default().into(),
+            keys: Some(counts(&self.keys)),
+            messages: Some(Map(messages
+                .map(|(name, text)| (name.into(), text.into()))
+                .collect())),
+            members: self.members as u64,
+            primary_keys: Some(counts(&self.primary_keys)),
+            wan: self.wan,
+            ..KeyringResponse::default()
+        }
+    }
+
+    /// Takes what a server of another datacenter has answered.
+    fn take(&mut self, response: KeyringResponse<'_>) {
+        let number = |count: u64| count.try_into().unwrap_or(usize::MAX);
+        let counts = |map: Option<Map<'_, u64>>| {
+            let pairs = map.unwrap_or_default().0.into_iter();
+            pairs
+                .map(|(key, count)| (key.into(), number(count)))
+                .collect()
+        };
+        let messages = response.messages.unwrap_or_default().0.into_iter();
+        self.messages = messages
+            .map(|(name, text)| (name.into(), text.into()))
+            .collect();
+        (self.keys, self.primary_keys) = (counts(response.keys), counts(response.primary_keys));
+        self.members = number(response.members);
+        self.error = (!response.error.is_empty()).then(|| response.error.into());
+    }
+
+    fn empty(wan: bool, datacenter: &Datacenter) -> Self {
+        Self {
+            wan,
+            datacenter: datacenter.clone(),
+            messages: BTreeMap::new(),
+            keys: BTreeMap::new(),
+            primary_keys: BTreeMap::new(),
+            members: 0,
+            error: None,
+        }
+    }
+
+    fn new(wan: bool, datacenter: &Datacenter, report: Result<KeyReport, PoolError>) -> Self {
+        let mut answer = Self::empty(wan, datacenter);
+        match report {
+            Ok(report) => answer.count(report),
+            Err(error) => answer.error = Some(error.to_string()),
+        }
+        answer
+    }
+
+    fn count(&mut self, report: KeyReport) {
+        let asked = report.members;
+        self.members = asked;
+        let failures = report.answers.iter().filter(|(_, own)| !own.done).count();
+        self.error = match report.answers.len() {
+            _ if failures > 0 => Some(format!("{failures}/{asked} nodes reported failure")),
+            answered if answered != asked => {
+                Some(format!("{answered}/{asked} nodes reported success"))
+            }
+            _ => None,
+        };
+        for (name, own) in report.answers {
+            if !own.message.is_empty() {
+                self.messages.insert(name, own.message);
+            }
+            for key in own.keys {
+                *self.keys.entry(key).or_default() += 1;
+            }
+            *self.primary_keys.entry(own.primary).or_default() += 1;
+        }
+    }
+}
+
+/// What did not succeed, a line for each pool and each member that says why.
+pub fn mistakes(answers: &[PoolKeys]) -> Vec<String> {
+    let mut lines = Vec::new();
+    for answer in answers {
+        let Some(error) = &answer.error else {
+            continue;
+        };
+        lines.push(format!("{} error: {error}", answer.pool()));
+        let messages = answer.messages.iter();
+        lines.extend(messages.map(|(name, message)| format!("{name}: {message}")));
+    }
+    lines
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::several;
+    use herald_gossip::serf::KeyAnswer;
+
+    fn answered(wan: bool, members: usize, answers: &[(&str, KeyAnswer)]) -> PoolKeys {
+        let answers = answers.iter();
+        let report = KeyReport {
+            members,
+            answers: answers
+                .map(|(name, answer)| ((*name).to_owned(), answer.clone()))
+                .collect(),
+        };
+        PoolKeys::new(wan, &"dc1".parse().unwrap(), Ok(report))
+    }
+
+    fn keys(keys: &[&str]) -> KeyAnswer {
+        KeyAnswer {
+            done: true,
+            message: String::new(),
+            keys: keys.iter().map(|key| (*key).to_owned()).collect(),
+            primary: keys
+                .first()
+                .map(|key| (*key).to_owned())
+                .unwrap_or_default(),
+        }
+    }
+
+    fn refusal(message: &str) -> KeyAnswer {
+        KeyAnswer {
+            message: message.to_owned(),
+            ..KeyAnswer::default()
+        }
+    }
+
+    fn counts(pairs: &[(&str, usize)]) -> BTreeMap<String, usize> {
+        let pairs = pairs.iter();
+        pairs
+            .map(|(key, count)| ((*key).to_owned(), *count))
+            .collect()
+    }
+
+    #[test]
+    fn keys_are_counted_over_the_members() {
+        let answers = [("n1", keys(&["YQ==", "Yg=="])), ("n2", keys(&["YQ=="]))];
+        let lan = answered(false, 2, &answers);
+        assert_eq!(mistakes(std::slice::from_ref(&lan)), [""; 0]);
+        assert_eq!(lan.keys, counts(&[("YQ==", 2), ("Yg==", 1)]));
+        assert_eq!(lan.primary_keys, counts(&[("YQ==", 2)]));
+        assert_eq!((lan.members, lan.messages), (2, BTreeMap::new()));
+    }
+
+    #[test]
+    fn a_list_that_was_cut_is_no_mistake_but_says_so() {
+        let text = "truncated key list response, showing first 2 of 9 keys";
+        let cut = KeyAnswer {
+            message: text.to_owned(),
+            ..keys(&["YQ==", "Yg=="])
+        };
+        let lan = answered(false, 1, &[("n1", cut)]);
+        assert_eq!(mistakes(std::slice::from_ref(&lan)), [""; 0]);
+        assert_eq!(lan.messages["n1"], text);
+    }
+
+    #[test]
+    fn pools_without_encryption_answer_with_the_errors_of_the_reference() {
+        let message = "Keyring is empty (encryption not enabled)";
+        let silent = refusal(message);
+        let answers = [
+            answered(true, 1, &[("p1.dc1", silent.clone())]),
+            answered(false, 3, &[("p1", silent.clone()), ("a-serf", silent)]),
+        ];
+        assert_eq!(answers[1].primary_keys, counts(&[("", 2)]));
+        assert_eq!(
+            several(&mistakes(&answers)),
+            "5 errors occurred:\n\
+             \t* WAN error: 1/1 nodes reported failure\n\
+             \t* p1.dc1: Keyring is empty (encryption not enabled)\n\
+             \t* dc1 (LAN) error: 2/3 nodes reported failure\n\
+             \t* a-serf: Keyring is empty (encryption not enabled)\n\
+             \t* p1: Keyring is empty (encryption not enabled)\n\n"
+        );
+    }
+
+    #[test]
+    fn members_that_do_not_answer_are_counted() {
+        let stopped = PoolKeys::new(true, &"dc1".parse().unwrap(), Err(PoolError::Stopped));
+        let silent = [answered(false, 2, &[("n1", keys(&["YQ=="]))]), stopped];
+        assert_eq!(
+            mistakes(&silent),
+            [
+                "dc1 (LAN) error: 1/2 nodes reported success",
+                "WAN error: the agent is stopping"
+            ]
+        );
+    }
+
+    #[test]
+    fn the_relay_factor_has_a_range() {
+        assert!(KeyQueryOptions::new(RELAY_FACTOR_MAX, true).is_ok());
+        let more = KeyQueryOptions::new(RELAY_FACTOR_MAX + 1, false);
+        assert_eq!(more, Err(RelayFactorError));
+    }
+}

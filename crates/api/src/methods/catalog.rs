@@ -1,0 +1,335 @@
+//! `Catalog`: nodes and services as registered.
+
+use std::sync::Arc;
+
+use herald_store::Scope;
+use herald_store::State;
+use herald_store::catalog::{NodeEntry, WatchKey};
+use herald_types::{Address, Datacenter};
+
+use super::select::{OneNode, OneService, all_instances};
+use crate::MethodError;
+use crate::filter::{CatalogRow, NodeRow, RowKind, ServiceRow};
+use crate::method::{Lookup, Read};
+use crate::selection::Selection;
+use crate::server::Server;
+use crate::wire::{
+    self, DatacenterRequest, Map, Named, Node, NodeRequest, NodeService, ServiceNode,
+    ServiceRequest, Text,
+};
+
+/// Lists the names of the datacenters, the nearest first.
+#[derive(Debug)]
+pub struct ListDatacenters;
+
+impl Lookup for ListDatacenters {
+    const METHOD: &'static str = "Catalog.ListDatacenters";
+    const HAS_DATACENTER: bool = false;
+    type Reply = Vec<String>;
+
+    fn answer(server: &Server) -> Self::Reply {
+        server
+            .datacenters()
+            .iter()
+            .map(ToString::to_string)
+            .collect()
+    }
+}
+
+/// Lists the nodes.
+#[derive(Debug)]
+pub struct ListNodes(Selection);
+
+impl Read for ListNodes {
+    const METHOD: &'static str = "Catalog.ListNodes";
+    const FIELD: &'static str = "Nodes";
+    type Request<'a> = DatacenterRequest<'a>;
+    type Row<'a> = Node<'a>;
+
+    fn new(request: &DatacenterRequest<'_>) -> Result<Self, MethodError> {
+        let selection = Selection::new(&request.options, RowKind::Node)?
+            .on_nodes(request.node_meta.as_ref(), &request.source);
+        Ok(Self(selection))
+    }
+
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        vec![WatchKey::Nodes]
+    }
+
+    fn size(&self, state: &State) -> usize {
+        self.0.weigh(state.catalog.node_count())
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        datacenter: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        let nodes = state.catalog.nodes().filter(|entry| {
+            let node = &entry.node;
+            self.0.takes_node(node) && self.0.takes_row(&NodeRow { node, datacenter })
+        });
+        let nodes = self.0.in_order(state, nodes, |entry| entry);
+        nodes.map(|entry| Node::new(entry, datacenter))
+    }
+}
+
+/// Maps each service to its distinct tags, in another order after each change.
+///
+/// A filter is one on the rows of [`ServiceNodes`]: it leaves the services and tags of matching instances.
+#[derive(Debug)]
+pub struct ListServices(Selection);
+
+impl Read for ListServices {
+    const METHOD: &'static str = "Catalog.ListServices";
+    const FIELD: &'static str = "Services";
+    const LIST: bool = false;
+    type Request<'a> = DatacenterRequest<'a>;
+    type Row<'a> = Map<'a, Vec<Text<'a>>>;
+
+    fn new(request: &DatacenterRequest<'_>) -> Result<Self, MethodError> {
+        let selection = Selection::new(&request.options, RowKind::Catalog)?
+            .on_nodes(request.node_meta.as_ref(), &request.source);
+        Ok(Self(selection))
+    }
+
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        self.0.keys_of_services()
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        datacenter: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        let services: Vec<(_, Vec<_>)> = if self.0.looks_at_instances() {
+            let services = self.0.tags_of_matches(state, datacenter).into_iter();
+            services
+                .map(|(name, tags)| (name.into(), tags.into_iter().map(Text::from).collect()))
+                .collect()
+        } else {
+            let owned =
+                |tags: Vec<Arc<str>>| tags.iter().map(|tag| tag.to_string().into()).collect();
+            state
+                .catalog
+                .services()
+                .map(|entry| (entry.name.as_str().into(), owned(entry.tags())))
+                .collect()
+        };
+        std::iter::once(Map(state.catalog.turned(services.into_iter()).collect()))
+    }
+
+    /// Consul 1.8 ignores the filter of this method.
+    fn consul_cannot_select(&self) -> bool {
+        self.0.filter.is_some()
+    }
+}
+
+/// Lists the names of the services.
+#[derive(Debug)]
+pub(crate) struct ServiceList;
+
+impl Read for ServiceList {
+    const METHOD: &'static str = "Catalog.ServiceList";
+    const FIELD: &'static str = "Services";
+    type Request<'a> = DatacenterRequest<'a>;
+    type Row<'a> = Named<'a>;
+
+    fn new(_: &DatacenterRequest<'_>) -> Result<Self, MethodError> {
+        Ok(Self)
+    }
+
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        vec![WatchKey::Services]
+    }
+
+    fn size(&self, state: &State) -> usize {
+        state.catalog.service_count()
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        _: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        state.catalog.services().map(|entry| Named {
+            name: entry.name.as_str().into(),
+        })
+    }
+}
+
+/// Lists the instances of a service, or those of all services with an address.
+#[derive(Debug)]
+pub struct ServiceNodes {
+    service: OneService,
+    address: Option<Address>,
+}
+
+impl Read for ServiceNodes {
+    const METHOD: &'static str = "Catalog.ServiceNodes";
+    const FIELD: &'static str = "ServiceNodes";
+    type Request<'a> = ServiceRequest<'a>;
+    type Row<'a> = ServiceNode<'a>;
+
+    fn new(request: &ServiceRequest<'_>) -> Result<Self, MethodError> {
+        let address = Some(&request.service_address).filter(|text| !text.is_empty());
+        let service = match address {
+            Some(_) => OneService::unnamed(request, RowKind::Catalog)?,
+            None => OneService::new(request, RowKind::Catalog)?,
+        };
+        let address = address
+            .filter(|_| !service.in_mesh)
+            .map(|text| Address::from_text(text));
+        Ok(Self { service, address })
+    }
+
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        if self.address.is_some() {
+            return vec![WatchKey::Services, WatchKey::Nodes];
+        }
+        let key = self.service.key(WatchKey::ServiceInstances);
+        self.service.selection.keys(key)
+    }
+
+    fn size(&self, state: &State) -> usize {
+        match self.address {
+            Some(_) => usize::MAX,
+            None => self.service.size(state),
+        }
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        datacenter: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        let selection = &self.service.selection;
+        let rows: Box<dyn Iterator<Item = _>> = match &self.address {
+            Some(address) => {
+                Box::new(all_instances(state).filter(|(_, it)| it.service.address == *address))
+            }
+            None => Box::new(self.service.instances(state)),
+        };
+        let rows = rows.filter(|(entry, instance)| {
+            let node = &entry.node;
+            let row = CatalogRow {
+                node: NodeRow { node, datacenter },
+                service: ServiceRow(&instance.service),
+            };
+            selection.takes_instance(node, instance) && selection.takes_row(&row)
+        });
+        let rows = selection.in_order(state, rows, |(node, _)| node);
+        rows.map(|(node, instance)| ServiceNode::new(node, instance, datacenter))
+    }
+}
+
+/// Gives a node with its services by id, or nil.
+#[derive(Debug)]
+pub struct NodeServices(OneNode);
+
+impl Read for NodeServices {
+    const METHOD: &'static str = "Catalog.NodeServices";
+    const FIELD: &'static str = "NodeServices";
+    const LIST: bool = false;
+    type Request<'a> = NodeRequest<'a>;
+    type Row<'a> = wire::NodeServices<'a>;
+
+    fn new(request: &NodeRequest<'_>) -> Result<Self, MethodError> {
+        OneNode::new(request).map(Self)
+    }
+
+    fn scopes(&self, state: &State) -> Vec<impl Into<Scope>> {
+        self.0.scopes(state)
+    }
+
+    fn size(&self, state: &State) -> usize {
+        self.0.size(state)
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        datacenter: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        self.0.find(state).into_iter().map(|entry| {
+            let services = services_on(entry, &self.0.selection).map(|it| (it.id.clone(), it));
+            wire::NodeServices {
+                node: Some(Node::new(entry, datacenter)),
+                services: Some(Map(services.collect())),
+            }
+        })
+    }
+}
+
+/// Gives a node with a list of its services; both are nil if there is no such node.
+#[derive(Debug)]
+pub struct NodeServiceList(OneNode);
+
+impl Read for NodeServiceList {
+    const METHOD: &'static str = "Catalog.NodeServiceList";
+    const FIELD: &'static str = "NodeServices";
+    const LIST: bool = false;
+    type Request<'a> = NodeRequest<'a>;
+    type Row<'a> = wire::NodeServiceList<'a>;
+
+    fn new(request: &NodeRequest<'_>) -> Result<Self, MethodError> {
+        OneNode::new(request).map(Self)
+    }
+
+    fn scopes(&self, state: &State) -> Vec<impl Into<Scope>> {
+        self.0.scopes(state)
+    }
+
+    fn size(&self, state: &State) -> usize {
+        self.0.size(state)
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        datacenter: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        let entry = self.0.find(state);
+        let services = entry.map(|entry| services_on(entry, &self.0.selection).collect::<Vec<_>>());
+        std::iter::once(wire::NodeServiceList {
+            node: entry.map(|entry| Node::new(entry, datacenter)),
+            services: services.filter(|services| !services.is_empty()),
+        })
+    }
+}
+
+/// Lists the services behind a gateway: none, since herald has no gateways.
+#[derive(Debug)]
+pub(crate) struct GatewayServices;
+
+impl Read for GatewayServices {
+    const METHOD: &'static str = "Catalog.GatewayServices";
+    const FIELD: &'static str = "Services";
+    type Request<'a> = ServiceRequest<'a>;
+    type Row<'a> = Named<'a>;
+
+    fn new(_: &ServiceRequest<'_>) -> Result<Self, MethodError> {
+        Ok(Self)
+    }
+
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        vec![WatchKey::Services]
+    }
+
+    fn size(&self, _: &State) -> usize {
+        0
+    }
+
+    fn rows<'a>(&'a self, _: &'a State, _: &'a Datacenter) -> impl Iterator<Item = Self::Row<'a>> {
+        std::iter::empty()
+    }
+}
+
+fn services_on<'a>(
+    entry: &'a NodeEntry,
+    selection: &Selection,
+) -> impl Iterator<Item = NodeService<'a>> {
+    let instances = entry.instances();
+    let shown = instances.filter(|it| selection.takes_row(&ServiceRow(&it.service)));
+    shown.map(|instance| NodeService::new(instance))
+}

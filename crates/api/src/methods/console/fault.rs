@@ -1,0 +1,157 @@
+//! Finds the one reason why an instance or a node is not well, in words that equal faults share.
+
+use std::net::{IpAddr, SocketAddr};
+use std::rc::Rc;
+
+use itertools::Itertools as _;
+
+use herald_store::catalog::{Catalog, CheckEntry, NodeEntry};
+use herald_types::excerpt::head;
+use herald_types::{Check, NodeName, ServiceName, Status, Timestamp};
+
+/// Most octets that are taken from the output of a check.
+const TEXT_OCTETS_MAX: usize = 120;
+
+/// The reason why an instance or a node is not passing.
+#[derive(Clone, Debug)]
+pub(super) struct Fault<'a> {
+    pub(super) status: Status,
+    pub(super) is_maintenance: bool,
+    /// When this fault began; `None` for a doubt, which has no time.
+    pub(super) since: Option<Timestamp>,
+    /// When the first of the instance's checks that are as bad began to be so.
+    pub(super) status_since: Option<Timestamp>,
+    /// The node, if the fault is its own.
+    pub(super) node: Option<&'a NodeName>,
+    pub(super) text: Rc<str>,
+}
+
+impl<'a> Fault<'a> {
+    /// Finds the fault of a node itself.
+    pub(super) fn of_node(entry: &'a NodeEntry) -> Option<Self> {
+        let name = &entry.node.name;
+        let fault = match entry.fault() {
+            Some(worst) if entry.has_failed() => {
+                Self::new(worst, &format!("Node {name} does not answer"))
+            }
+            Some(worst) => Self::new(worst, &format!("Node {name}: {}", describe(&worst.check))),
+            None if entry.doubted => Self {
+                status: Status::Warning,
+                is_maintenance: false,
+                since: None,
+                status_since: None,
+                node: None,
+                text: format!("Node {name} cannot be reached by the servers").into(),
+            },
+            None => return None,
+        };
+        Some(Self {
+            node: Some(name),
+            ..fault
+        })
+    }
+
+    /// Lists the fault of each instance on a node that has one, with the name of its service.
+    pub(super) fn on_node(node: &'a NodeEntry) -> impl Iterator<Item = (&'a ServiceName, Self)> {
+        let of_node = Self::of_node(node);
+        node.instances().filter_map(move |instance| {
+            let mut fault = match node.fault_of(instance) {
+                Some(own) if own.check.service_id.is_some() => {
+                    Self::new(own, &describe(&own.check))
+                }
+                _ => of_node.clone()?,
+            };
+            let checks = node.node_checks().chain(&instance.checks);
+            let as_bad = checks.filter(|entry| entry.check.status == fault.status);
+            fault.status_since = as_bad.map(|entry| entry.since).min();
+            Some((&instance.service.name, fault))
+        })
+    }
+
+    /// Lists those faults on all nodes.
+    pub(super) fn all(catalog: &'a Catalog) -> Vec<(&'a ServiceName, Self)> {
+        catalog
+            .nodes()
+            .flat_map(|node| Self::on_node(node))
+            .collect()
+    }
+
+    /// Whether the instance is out of the answers.
+    pub(super) fn is_critical(&self) -> bool {
+        self.status == Status::Critical
+    }
+
+    fn new(entry: &CheckEntry, text: &str) -> Self {
+        Self {
+            status: entry.check.status,
+            is_maintenance: entry.check.is_maintenance(),
+            since: Some(entry.since),
+            status_since: Some(entry.since),
+            node: None,
+            text: text.into(),
+        }
+    }
+}
+
+/// Gives the first line of a check's reason, without addresses.
+fn describe(check: &Check) -> String {
+    let line = check.reason().lines().next().unwrap_or_default();
+    // Addresses are found before the text is cut, so that half of one does not stay.
+    let line = without_addresses(head(line, 4 * TEXT_OCTETS_MAX));
+    let line = head(&line, TEXT_OCTETS_MAX);
+    match line {
+        "" if check.is_maintenance() => "in maintenance".to_owned(),
+        _ if check.is_maintenance() => format!("in maintenance: {line}"),
+        "" => format!("a check is {}, without any output", check.status),
+        _ => line.to_owned(),
+    }
+}
+
+/// Replaces each IP address, `host:port` and host of a URL by `…`.
+fn without_addresses(text: &str) -> String {
+    let is_inner = |letter: &char| letter.is_ascii_alphanumeric() || ".:-_[]".contains(*letter);
+    let mut shown = String::with_capacity(text.len());
+    for (_, run) in &text.chars().chunk_by(is_inner) {
+        let run: String = run.collect();
+        let word = run.trim_end_matches([':', '.']);
+        if !word.is_empty() && shown.ends_with("://") || is_address(word) {
+            shown.push('…');
+            shown.push_str(&run[word.len()..]);
+        } else {
+            shown.push_str(&run);
+        }
+    }
+    shown
+}
+
+fn is_address(word: &str) -> bool {
+    // A name needs a dot, or `exit:1` and `14:02` would count.
+    let is_name = |host: &str| host == "localhost" || host.contains('.');
+    let has_port = word.split_once(':');
+    word.parse::<IpAddr>().is_ok()
+        || word.parse::<SocketAddr>().is_ok()
+        || has_port.is_some_and(|(host, port)| is_name(host) && port.parse::<u16>().is_ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_are_left_out_and_other_numbers_stay() {
+        for (text, shown) in [
+            ("dial tcp 10.0.0.1:80: refused", "dial tcp …: refused"),
+            ("dial tcp [2001:db8::1]:80: refused", "dial tcp …: refused"),
+            ("no route to fe80::1.", "no route to …."),
+            ("GET http://web-1:8080/up: 503", "GET http://…/up: 503"),
+            ("db.example.net:5432 and localhost:1", "… and …"),
+            (
+                "disk 91.5 % full at 14:02:07, exit:1",
+                "disk 91.5 % full at 14:02:07, exit:1",
+            ),
+            ("größer:// ü", "größer:// ü"),
+        ] {
+            assert_eq!(without_addresses(text), shown);
+        }
+    }
+}

@@ -1,0 +1,263 @@
+//! Lists every service and every node in one short row, which counts instances and not checks.
+
+use std::cmp::Reverse;
+use std::collections::HashMap;
+
+use itertools::Itertools as _;
+
+use herald_store::catalog::{NodeEntry, ServiceEntry};
+use herald_store::history::History;
+use herald_store::kv::Keys;
+use herald_store::{Scope, State};
+use herald_types::{Datacenter, ServiceName, Status};
+
+use super::fault::Fault;
+use crate::method::{Read, Row};
+use crate::methods::internal::everything;
+use crate::methods::redact::{reads_node, reads_service};
+use crate::wire::{DatacenterRequest, Map, Text, meta_of, record};
+use crate::{Grants, MethodError, Resource};
+
+record! {
+    /// A service: `critical` if no instance is up, `warning` if any is not passing.
+    ServiceHealth<'a> {
+        "Name" name: Text<'a>,
+        "Status" status: Text<'a>,
+        "Up" up: u64,
+        "All" all: u64,
+        "Maintenance" maintenance: u64 => omit_zero,
+        "Since" since: u64 => time,
+        // The most common of the worst faults, on how many instances it is, and the node that it names.
+        "Output" output: Text<'a> => omit_zero,
+        "Count" count: u64 => omit_zero,
+        "Node" node: Text<'a> => hidden,
+        "Tags" tags: Vec<Text<'a>> => omit_zero,
+    }
+}
+
+record! {
+    /// A node with the status of its own checks, and the number of its instances that are up.
+    NodeHealth<'a> {
+        "Name" name: Text<'a>,
+        "Address" address: Text<'a>,
+        "HasAgent" has_agent: bool,
+        "Status" status: Text<'a>,
+        "Up" up: u64,
+        "All" all: u64,
+        "Since" since: u64 => time,
+        "Output" output: Text<'a> => omit_zero,
+        "Meta" meta: Option<Map<'a, Text<'a>>> => omit_empty,
+    }
+}
+
+record! {
+    /// A locked key.
+    LockHolder<'a> {
+        "Key" key: Text<'a>,
+        "Session" session: Text<'a>,
+    }
+}
+
+/// The faults of instances, by service.
+pub(super) type Faults<'a> = HashMap<&'a ServiceName, Vec<Fault<'a>>>;
+
+/// Lists all that health depends on. Doubts show only in the history.
+pub(super) fn scopes_of_health() -> Vec<Scope> {
+    let catalog = everything().into_iter().map(Scope::from);
+    catalog.chain([History::scope().into()]).collect()
+}
+
+/// Counts items for the wire.
+pub(super) fn count(items: impl IntoIterator) -> u64 {
+    items.into_iter().count() as u64
+}
+
+impl<'a> ServiceHealth<'a> {
+    /// Sums up the faults of a service's instances. The row has no tags.
+    pub(super) fn new(service: &'a ServiceEntry, faults: &[Fault<'a>]) -> Self {
+        let all = service.len() as u64;
+        let up = all - count(faults.iter().filter(|fault| fault.is_critical()));
+        let times = || faults.iter().filter_map(|fault| fault.status_since);
+        // A service is down since its last instance went, and degraded since its first one did.
+        // An unknown time is older than all others.
+        let (status, since) = match up {
+            0 => (Status::Critical, times().max()),
+            _ if faults.is_empty() => (Status::Passing, None),
+            _ => (Status::Warning, times().min()),
+        };
+        let reasons = faults.iter().counts_by(|it| (it.status, &it.text, it.node));
+        let reasons = reasons.into_iter();
+        let reason =
+            reasons.max_by_key(|&((status, text, _), count)| (status, count, Reverse(text)));
+        let mut row = Self {
+            name: service.name.as_str().into(),
+            status: status.as_str().into(),
+            up,
+            all,
+            maintenance: count(faults.iter().filter(|fault| fault.is_maintenance)),
+            since: since.unwrap_or_default().0,
+            ..Self::default()
+        };
+        if let Some(((_, text, node), count)) = reason {
+            (row.output, row.count) = (text.to_string().into(), count as u64);
+            row.node = node.map_or("", |name| name.as_str()).into();
+        }
+        row
+    }
+}
+
+impl Row for ServiceHealth<'_> {
+    fn redact(&mut self, grants: &dyn Grants) -> bool {
+        if !self.node.is_empty() && !reads_node(grants, &self.node) {
+            (self.output, self.node) = Default::default();
+        }
+        reads_service(grants, &self.name)
+    }
+}
+
+impl<'a> NodeHealth<'a> {
+    fn new(entry: &'a NodeEntry) -> Self {
+        let fault = Fault::of_node(entry);
+        let all = count(entry.instances());
+        let mut checks = entry.node_checks();
+        let agent = checks.find(|entry| entry.check.is_serf_health());
+        let since = fault
+            .as_ref()
+            .and_then(|it| it.since)
+            .or(agent.map(|it| it.since));
+        Self {
+            name: entry.node.name.as_str().into(),
+            address: entry.node.address.to_string().into(),
+            has_agent: agent.is_some(),
+            status: fault
+                .as_ref()
+                .map_or(Status::Passing, |it| it.status)
+                .as_str()
+                .into(),
+            up: all - count(Fault::on_node(entry).filter(|(_, it)| it.is_critical())),
+            all,
+            since: since.unwrap_or_default().0,
+            output: fault
+                .map(|it| it.text.to_string())
+                .unwrap_or_default()
+                .into(),
+            meta: meta_of(&entry.node.meta),
+        }
+    }
+}
+
+impl Row for NodeHealth<'_> {
+    fn redact(&mut self, grants: &dyn Grants) -> bool {
+        reads_node(grants, &self.name)
+    }
+}
+
+impl Row for LockHolder<'_> {
+    fn redact(&mut self, grants: &dyn Grants) -> bool {
+        grants.allow(Resource::KEY.read(&self.key))
+    }
+}
+
+/// Lists the health of all services, by name.
+#[derive(Debug)]
+pub struct ListServices;
+
+impl Read for ListServices {
+    const METHOD: &'static str = "Internal.ServiceHealth";
+    const FIELD: &'static str = "Services";
+    type Request<'a> = DatacenterRequest<'a>;
+    type Row<'a> = ServiceHealth<'a>;
+
+    fn new(_: &DatacenterRequest<'_>) -> Result<Self, MethodError> {
+        Ok(Self)
+    }
+
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        scopes_of_health()
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        _: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        let faults: Faults<'_> = Fault::all(&state.catalog).into_iter().into_group_map();
+        state.catalog.services().map(move |service| {
+            let faults = faults.get(&service.name).map_or(&[][..], Vec::as_slice);
+            let tags = service.tags().into_iter().map(|tag| tag.to_string().into());
+            ServiceHealth {
+                tags: tags.collect(),
+                ..ServiceHealth::new(service, faults)
+            }
+        })
+    }
+
+    fn consul_cannot_select(&self) -> bool {
+        true
+    }
+}
+
+/// Lists the health of all nodes, by name.
+#[derive(Debug)]
+pub struct ListNodes;
+
+impl Read for ListNodes {
+    const METHOD: &'static str = "Internal.NodeHealth";
+    const FIELD: &'static str = "Nodes";
+    type Request<'a> = DatacenterRequest<'a>;
+    type Row<'a> = NodeHealth<'a>;
+
+    fn new(_: &DatacenterRequest<'_>) -> Result<Self, MethodError> {
+        Ok(Self)
+    }
+
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        scopes_of_health()
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        _: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        state.catalog.nodes().map(|entry| NodeHealth::new(entry))
+    }
+
+    fn consul_cannot_select(&self) -> bool {
+        true
+    }
+}
+
+/// Lists the locked keys, by session, without their values.
+#[derive(Debug)]
+pub struct ListLocks;
+
+impl Read for ListLocks {
+    const METHOD: &'static str = "Internal.Locks";
+    const FIELD: &'static str = "Locks";
+    type Request<'a> = DatacenterRequest<'a>;
+    type Row<'a> = LockHolder<'a>;
+
+    fn new(_: &DatacenterRequest<'_>) -> Result<Self, MethodError> {
+        Ok(Self)
+    }
+
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        vec![Keys::scope_of_locks()]
+    }
+
+    fn size(&self, state: &State) -> usize {
+        state.keys.lock_count()
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        _: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        state.keys.locks().map(|(session, key)| LockHolder {
+            key: key.into(),
+            session: session.into(),
+        })
+    }
+}

@@ -1,0 +1,175 @@
+//! Lists the history of changes, each with a sentence for people.
+
+use std::collections::HashSet;
+use std::ops::RangeInclusive;
+
+use strum::VariantNames as _;
+
+use herald_base::document::cut;
+use herald_store::history::{ENTRIES_MAX, Entry, History, Kind, word};
+use herald_store::{Scope, State};
+use herald_types::{Datacenter, NodeName, ServiceName, Timestamp};
+
+use crate::method::{Read, Row};
+use crate::methods::redact::{reads_node, reads_service};
+use crate::selection::instances_of;
+use crate::wire::{QueryOptions, Text, record};
+use crate::{Grants, MethodError};
+
+/// Changes in an answer whose request names no limit.
+const LIMIT_DEFAULT: usize = 100;
+
+record! {
+    /// Selects changes. Empty texts and zeros select all; times are milliseconds since 1970.
+    HistoryRequest<'a> {
+        "Datacenter" datacenter: Text<'a>,
+        "Kind" kind: Text<'a>,
+        "Limit" limit: u64,
+        "Node" node: Text<'a>,
+        "ServiceName" service: Text<'a>,
+        "Since" since: u64,
+        "Until" until: u64,
+        flatten { options: QueryOptions<'a> }
+    }
+}
+
+record! {
+    /// One change; see [`Entry`].
+    Change<'a> {
+        "ID" id: u64,
+        "Index" index: u64,
+        "Time" time: u64 => time,
+        "Kind" kind: Text<'a>,
+        "Text" text: Text<'a>,
+        "Node" node: Text<'a>,
+        "Service" service: Text<'a> => omit_zero,
+        "ServiceID" service_id: Text<'a> => omit_zero,
+        "CheckID" check_id: Text<'a> => omit_zero,
+        "From" from: Text<'a>,
+        "To" to: Text<'a>,
+        "Output" output: Text<'a> => omit_zero,
+    }
+}
+
+/// Lists changes, newest first.
+#[derive(Debug)]
+pub struct ListChanges {
+    service: Option<ServiceName>,
+    node: Option<NodeName>,
+    kind: Option<Kind>,
+    times: RangeInclusive<Timestamp>,
+    limit: usize,
+}
+
+impl Read for ListChanges {
+    const METHOD: &'static str = "Internal.History";
+    const FIELD: &'static str = "Changes";
+    type Request<'a> = HistoryRequest<'a>;
+    type Row<'a> = Change<'a>;
+
+    fn new(request: &HistoryRequest<'_>) -> Result<Self, MethodError> {
+        let unknown_kind = |_| {
+            let (kind, all) = (cut(&request.kind), Kind::VARIANTS.join(", "));
+            MethodError::invalid(format!("Invalid kind {kind}: expected one of {all}"))
+        };
+        let limit = match usize::try_from(request.limit) {
+            Ok(0) => LIMIT_DEFAULT,
+            Ok(limit @ ..=ENTRIES_MAX) => limit,
+            _ => {
+                let text = format!("Invalid limit {}: at most {ENTRIES_MAX}", request.limit);
+                return Err(MethodError::invalid(text));
+            }
+        };
+        let until = Timestamp(request.until).known();
+        Ok(Self {
+            service: parse(&request.service).map_err(MethodError::invalid)?,
+            node: parse(&request.node).map_err(MethodError::invalid)?,
+            kind: parse(&request.kind).map_err(unknown_kind)?,
+            times: Timestamp(request.since)..=until.unwrap_or(Timestamp(u64::MAX)),
+            limit,
+        })
+    }
+
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        vec![History::scope()]
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        _: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        let instances = self.service.iter().flat_map(|it| instances_of(state, it));
+        let hosts: HashSet<_> = instances.map(|(_, instance)| &instance.node).collect();
+        let concerns = move |entry: &Entry, service: &ServiceName| match &entry.instance {
+            Some((name, _)) => name == service,
+            // The health of a node is that of the instances which are on it now.
+            None => {
+                matches!(entry.kind, Kind::Status | Kind::Membership) && hosts.contains(&entry.node)
+            }
+        };
+        let entries = state.history.newest_first().filter(move |entry| {
+            self.times.contains(&entry.time)
+                && self.kind.is_none_or(|kind| kind == entry.kind)
+                && self.node.as_ref().is_none_or(|node| *node == entry.node)
+                && self.service.as_ref().is_none_or(|it| concerns(entry, it))
+        });
+        entries.take(self.limit).map(Change::new)
+    }
+}
+
+fn parse<T: std::str::FromStr>(text: &str) -> Result<Option<T>, T::Err> {
+    (!text.is_empty()).then(|| text.parse()).transpose()
+}
+
+impl<'a> Change<'a> {
+    pub(super) fn new(entry: &'a Entry) -> Self {
+        let instance = entry.instance.as_ref();
+        Self {
+            id: entry.id,
+            index: entry.index.0,
+            time: entry.time.0,
+            kind: <&str>::from(entry.kind).into(),
+            text: sentence(entry).into(),
+            node: entry.node.as_str().into(),
+            service: instance.map_or("", |(name, _)| name.as_str()).into(),
+            service_id: instance.map_or("", |(_, id)| id.as_str()).into(),
+            check_id: entry.check.as_ref().map_or("", |id| id.as_str()).into(),
+            from: (&*entry.from).into(),
+            to: (&*entry.to).into(),
+            output: (&*entry.output).into(),
+        }
+    }
+}
+
+fn sentence(entry: &Entry) -> String {
+    let (node, from, to) = (&entry.node, &*entry.from, &*entry.to);
+    let subject = match &entry.instance {
+        Some((_, id)) => format!("{id} on {node}"),
+        None => format!("Node {node}"),
+    };
+    let check = entry.check.as_ref().map_or("", |id| id.as_str());
+    match (entry.kind, from, to) {
+        (Kind::Status, _, word::MAINTENANCE) => format!("{subject} went into maintenance"),
+        (Kind::Status, word::MAINTENANCE, _) => format!("{subject} is back from maintenance"),
+        (Kind::Status, "", _) => format!("{subject}: new check {check} is {to}"),
+        (Kind::Status, _, "") => format!("{subject}: {from} check {check} was removed"),
+        (Kind::Status, ..) => format!("{subject}: check {check} turned {to}"),
+        (Kind::Registration, "", _) => format!("{subject} was registered"),
+        (Kind::Registration, ..) => format!("{subject} was registered differently"),
+        (Kind::Deregistration, ..) => format!("{subject} was deregistered"),
+        (Kind::Membership, "", word::ALIVE) => format!("{subject} joined"),
+        (Kind::Membership, _, word::ALIVE) => format!("{subject} is back"),
+        (Kind::Membership, _, word::DOUBTED) => format!("{subject} cannot be reached"),
+        (Kind::Membership, _, word::REACHABLE) => format!("{subject} can be reached again"),
+        (Kind::Membership, ..) => format!("{subject} {to}"),
+        (Kind::Leadership, ..) => format!("Server {node} became the leader"),
+    }
+}
+
+impl Row for Change<'_> {
+    fn redact(&mut self, grants: &dyn Grants) -> bool {
+        reads_node(grants, &self.node)
+            && (self.service.is_empty() || reads_service(grants, &self.service))
+    }
+}

@@ -1,0 +1,408 @@
+//! Answers "is everything all right?" in one row: what is down, why, and since when.
+//!
+//! **Invariant**: the row has a bounded size, whatever the catalog holds.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use itertools::Itertools as _;
+
+use herald_gossip::tags;
+use herald_store::catalog::Catalog;
+use herald_store::{Scope, State};
+use herald_types::excerpt::head;
+use herald_types::{Datacenter, Member, MemberStatus, SERVERS_SERVICE, ServiceName, Status};
+
+use super::fault::Fault;
+use super::health::{Faults, ServiceHealth, count, scopes_of_health};
+use super::history::Change;
+use super::quorum::Voter;
+use crate::method::{Read, Row};
+use crate::methods::failover::FailoverRecord;
+use crate::methods::redact::{reads_node, reads_service};
+use crate::wire::{DatacenterRequest, Text, record};
+use crate::{Grants, MethodError};
+
+const CAUSES_MAX: usize = 20;
+const TROUBLED_MAX: usize = 200;
+/// Most services that a cause or the headline names.
+const NAMED_MAX: usize = 3;
+const RECENT_MAX: usize = 3;
+/// Most octets of output in a recent change.
+const RECENT_OUTPUT_MAX: usize = 80;
+
+record! {
+    /// The state of a datacenter. The agent that is asked adds the first five fields.
+    Overview<'a> {
+        "Headline" headline: String,
+        "Status" status: Text<'a>,
+        "Leader" leader: String,
+        "Voters" voters: VoterCounts,
+        "Servers" servers: Vec<Voter>,
+        "Services" services: ServiceCounts,
+        "Instances" instances: InstanceCounts,
+        "Nodes" nodes: NodeCounts,
+        // Whether nothing is registered but the servers themselves.
+        "Empty" is_empty: bool => omit_zero,
+        "CauseCount" cause_count: u64,
+        "Causes" causes: Vec<Cause<'a>>,
+        "Troubled" troubled: Vec<ServiceHealth<'a>>,
+        // The names that other datacenters answer now, since no instance is up here.
+        "FailingOver" failing_over: Vec<FailoverRecord<'a>> => omit_zero,
+        "Recent" recent: Vec<Change<'a>>,
+        // Counts the rows of these lists that the token may not read.
+        "Hidden" hidden: u64 => omit_zero,
+    }
+}
+
+record! {
+    /// Counts the servers that have a vote.
+    VoterCounts {
+        "Alive" alive: u64,
+        "All" all: u64,
+    }
+}
+
+record! {
+    /// Counts services.
+    ServiceCounts {
+        "All" all: u64,
+        "Down" down: u64,
+        "Degraded" degraded: u64,
+    }
+}
+
+record! {
+    /// Counts instances. One that warns is up and troubled.
+    InstanceCounts {
+        "All" all: u64,
+        "Up" up: u64,
+        "Troubled" troubled: u64,
+        "Maintenance" maintenance: u64,
+    }
+}
+
+record! {
+    /// Counts nodes. One with a critical check of its own is down.
+    NodeCounts {
+        "All" all: u64,
+        "Down" down: u64,
+    }
+}
+
+record! {
+    /// A fault that instances share: a `node`, or the `output` of their checks.
+    Cause<'a> {
+        "Kind" kind: Text<'a>,
+        "Node" node: Text<'a> => omit_zero,
+        "Text" text: Text<'a>,
+        "Status" status: Text<'a>,
+        "Instances" instances: u64,
+        "Since" since: u64 => time,
+        "Services" services: Vec<AffectedService<'a>>,
+        // Counts the services that are not named.
+        "More" more: u64,
+    }
+}
+
+record! {
+    /// A service, and how many of its instances have a fault.
+    AffectedService<'a> {
+        "Name" name: Text<'a>,
+        "Instances" instances: u64,
+    }
+}
+
+/// Gives the overview.
+#[derive(Debug)]
+pub struct GetOverview;
+
+impl Read for GetOverview {
+    const METHOD: &'static str = "Internal.Overview";
+    const FIELD: &'static str = "Overview";
+    const LIST: bool = false;
+    type Request<'a> = DatacenterRequest<'a>;
+    type Row<'a> = Overview<'a>;
+
+    fn new(_: &DatacenterRequest<'_>) -> Result<Self, MethodError> {
+        Ok(Self)
+    }
+
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        scopes_of_health()
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        _: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        std::iter::once(Overview::new(state))
+    }
+
+    fn consul_cannot_select(&self) -> bool {
+        true
+    }
+}
+
+impl<'a> Overview<'a> {
+    fn new(state: &'a State) -> Self {
+        let catalog = &*state.catalog;
+        let of_nodes: Vec<_> = catalog
+            .nodes()
+            .filter_map(|it| Fault::of_node(it))
+            .collect();
+        let of_instances = Fault::all(catalog);
+        let faults = || of_instances.iter().map(|(_, fault)| fault);
+        let all: u64 = catalog.services().map(|it| it.len() as u64).sum();
+        let instances = InstanceCounts {
+            all,
+            up: all - count(faults().filter(|fault| fault.is_critical())),
+            troubled: count(faults()),
+            maintenance: count(faults().filter(|fault| fault.is_maintenance)),
+        };
+        let causes = causes(&of_nodes, &of_instances);
+        let troubled = troubled(catalog, &of_instances.into_iter().into_group_map());
+        let down = count(troubled.iter().filter(|service| service.up == 0));
+        let failing_over = state.failovers.in_force().filter(|(name, _)| {
+            let service = name.parse().ok().and_then(|name| catalog.service(&name));
+            let is_down = |it: &ServiceHealth<'_>| it.up == 0 && it.name.eq_ignore_ascii_case(name);
+            service.is_none() || troubled.iter().take_while(|it| it.up == 0).any(is_down)
+        });
+        let failing_over = failing_over
+            .take(CAUSES_MAX)
+            .map(FailoverRecord::new)
+            .collect();
+        let recent = state.history.newest_first().map(|entry| Change {
+            output: head(&entry.output, RECENT_OUTPUT_MAX).into(),
+            ..Change::new(entry)
+        });
+        Self {
+            services: ServiceCounts {
+                all: catalog.service_count() as u64,
+                down,
+                degraded: count(&troubled) - down,
+            },
+            instances,
+            nodes: NodeCounts {
+                all: catalog.node_count() as u64,
+                down: count(of_nodes.iter().filter(|fault| fault.is_critical())),
+            },
+            is_empty: catalog
+                .services()
+                .all(|it| it.name.as_str() == SERVERS_SERVICE),
+            cause_count: count(&causes),
+            causes: causes.into_iter().take(CAUSES_MAX).collect(),
+            troubled: troubled.into_iter().take(TROUBLED_MAX).collect(),
+            failing_over,
+            recent: recent.take(RECENT_MAX).collect(),
+            ..Self::default()
+        }
+    }
+
+    /// Describes a datacenter whose servers have no cluster yet, from the `members` that gossip has.
+    pub fn before_bootstrap(datacenter: &Datacenter, members: &[Member]) -> Self {
+        let servers = members.iter().filter_map(tags::Server::of);
+        let servers =
+            servers.filter(|it| it.datacenter == *datacenter && it.status == MemberStatus::Alive);
+        let expects = servers.map(|server| u64::from(server.expect)).collect_vec();
+        let (here, expected) = (count(&expects), expects.iter().copied().max().unwrap_or(0));
+        let headline = if here < expected {
+            format!("No cluster yet: waiting for {expected} servers, {here} here")
+        } else {
+            "No cluster yet: the log of the server says what it waits for".to_owned()
+        };
+        Self {
+            headline,
+            status: Status::Critical.as_str().into(),
+            ..Self::default()
+        }
+    }
+
+    /// Adds the servers, and says in one line how the datacenter is. `failed` counts the members of
+    /// the datacenter that gossip has lost.
+    pub fn with_voters(mut self, servers: Vec<Voter>, failed: u64) -> Self {
+        let leader = servers.iter().find(|server| server.leads);
+        self.leader = leader.map(|it| it.name.clone()).unwrap_or_default();
+        self.voters = VoterCounts {
+            alive: count(servers.iter().filter(|server| server.is_alive)),
+            all: count(&servers),
+        };
+        self.servers = servers;
+        if self.leader.is_empty() {
+            // Only a leader writes failures to the catalog.
+            self.nodes.down = self.nodes.down.max(failed).min(self.nodes.all);
+        }
+        let (status, headline) = self.verdict();
+        (self.status, self.headline) = (status.as_str().into(), headline);
+        self
+    }
+
+    fn verdict(&self) -> (Status, String) {
+        let ServiceCounts {
+            all,
+            down,
+            degraded,
+        } = self.services;
+        let lost_voters = self.voters.all - self.voters.alive;
+        let warning = |text| (Status::Warning, format!("No service is down, but {text}"));
+        let stopped = self.servers.iter().filter(|server| server.has_stopped);
+        let stopped = stopped.map(|server| &server.name).join(", ");
+        if !stopped.is_empty() {
+            let advice = "read the log there, then restart the agent";
+            (
+                Status::Critical,
+                format!("Raft has stopped on {stopped}: {advice}"),
+            )
+        } else if self.leader.is_empty() {
+            (
+                Status::Critical,
+                "No leader: writes fail, DNS goes on".to_owned(),
+            )
+        } else if down > 0 {
+            let (down, elsewhere) = (self.down_services(), self.answered_elsewhere());
+            (Status::Critical, format!("{down} down{elsewhere}"))
+        } else if lost_voters > 0 {
+            warning(format!("{} not alive", several_are(lost_voters, "server")))
+        } else if degraded > 0 {
+            warning(format!("{} degraded", several_are(degraded, "service")))
+        } else if self.cause_count > 0 {
+            warning(format!(
+                "{} not well",
+                several_are(self.cause_count, "node")
+            ))
+        } else if self.is_empty {
+            (Status::Passing, "Nothing is registered yet".to_owned())
+        } else {
+            (Status::Passing, format!("All {all} services are well"))
+        }
+    }
+
+    /// Goes on after "down": ` here; dc2 answers for web`. Empty if no name has failed over.
+    fn answered_elsewhere(&self) -> String {
+        let answered = self
+            .failing_over
+            .iter()
+            .filter(|it| !it.answered_by.is_empty());
+        let mut clauses = answered
+            .take(NAMED_MAX)
+            .map(|it| format!("{} answers for {}", it.answered_by, it.name));
+        match clauses.join(", ") {
+            none if none.is_empty() => none,
+            clauses => format!(" here; {clauses}"),
+        }
+    }
+
+    /// Names the services that are down, with the verb: `a, b and 2 more are`.
+    fn down_services(&self) -> String {
+        let down = self.troubled.iter().filter(|service| service.up == 0);
+        let mut names: Vec<_> = down.take(NAMED_MAX).map(|it| it.name.to_string()).collect();
+        match self.services.down.saturating_sub(count(&names)) {
+            0 => {}
+            more if names.is_empty() => return several_are(more, "service"),
+            more => names.push(format!("{more} more")),
+        }
+        let last = names.pop().unwrap_or_default();
+        if names.is_empty() {
+            return format!("{last} is");
+        }
+        format!("{} and {last} are", names.join(", "))
+    }
+}
+
+fn several_are(count: u64, noun: &str) -> String {
+    match count {
+        1 => format!("1 {noun} is"),
+        _ => format!("{count} {noun}s are"),
+    }
+}
+
+/// Lists the services with a fault, worst first: by the share of their instances that are up.
+fn troubled<'a>(catalog: &'a Catalog, faults: &Faults<'a>) -> Vec<ServiceHealth<'a>> {
+    let rows = faults.iter();
+    let rows = rows.filter_map(|(name, it)| Some(ServiceHealth::new(catalog.service(name)?, it)));
+    let mut rows: Vec<_> = rows.collect();
+    rows.sort_by(|left, right| {
+        let by_share = (left.up * right.all).cmp(&(right.up * left.all));
+        by_share.then_with(|| left.name.cmp(&right.name))
+    });
+    rows
+}
+
+/// Groups equal faults: the critical ones first, and then by their number of instances.
+fn causes<'a>(
+    of_nodes: &[Fault<'a>],
+    of_instances: &[(&'a ServiceName, Fault<'a>)],
+) -> Vec<Cause<'a>> {
+    // The fault of a node is a cause even if nothing runs there.
+    let faults = of_nodes.iter().map(|fault| (None, fault));
+    let faults = faults.chain(
+        of_instances
+            .iter()
+            .map(|(name, fault)| (Some(*name), fault)),
+    );
+    let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (service, fault) in faults {
+        let key = (Reverse(fault.status), &fault.text, fault.node);
+        groups.entry(key).or_default().push((service, fault.since));
+    }
+    let causes = groups.into_iter().map(|((status, text, node), group)| {
+        let services = group.iter().filter_map(|(service, _)| *service).counts();
+        let instances: usize = services.values().sum();
+        let more = services.len().saturating_sub(NAMED_MAX) as u64;
+        let named = services
+            .into_iter()
+            .k_smallest_by_key(NAMED_MAX, |it| (Reverse(it.1), it.0));
+        let since = group.iter().filter_map(|(_, since)| *since).min();
+        let cause = Cause {
+            kind: node.map_or("output", |_| "node").into(),
+            node: node.map_or("", |name| name.as_str()).into(),
+            text: text.to_string().into(),
+            status: status.0.as_str().into(),
+            instances: instances as u64,
+            since: since.unwrap_or_default().0,
+            services: named.map(AffectedService::new).collect(),
+            more,
+        };
+        ((status, Reverse(instances)), cause)
+    });
+    let causes = causes.sorted_by_key(|(rank, _)| *rank);
+    causes.map(|(_, cause)| cause).collect()
+}
+
+impl<'a> AffectedService<'a> {
+    fn new((name, instances): (&'a ServiceName, usize)) -> Self {
+        Self {
+            name: name.as_str().into(),
+            instances: instances as u64,
+        }
+    }
+}
+
+impl Row for Overview<'_> {
+    fn redact(&mut self, grants: &dyn Grants) -> bool {
+        let rows = |it: &Self| {
+            count(&it.causes) + count(&it.troubled) + count(&it.failing_over) + count(&it.recent)
+        };
+        let before = rows(self);
+        self.causes.redact(grants);
+        self.troubled.redact(grants);
+        self.failing_over.redact(grants);
+        self.recent.redact(grants);
+        self.hidden = self.hidden.saturating_add(before - rows(self));
+        true
+    }
+}
+
+impl Row for Cause<'_> {
+    fn redact(&mut self, grants: &dyn Grants) -> bool {
+        let named = count(&self.services);
+        self.services.retain(|it| reads_service(grants, &it.name));
+        self.more = self.more.saturating_add(named - count(&self.services));
+        // An output belongs to the services whose checks gave it.
+        match &*self.node {
+            "" => !self.services.is_empty(),
+            node => reads_node(grants, node),
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! Tells which servers vote and which of them are alive. That needs no leader.
+
+use herald_gossip::tags;
+use herald_types::{Member, MemberStatus, RequestContext};
+
+use crate::methods::status::{Leader, Peers, Voters};
+use crate::wire::record;
+use crate::{Api, MethodError};
+
+record! {
+    /// A server that has a vote. Its name is its address if gossip does not know it.
+    Voter {
+        "Name" name: String,
+        "Address" address: String,
+        "Leader" leads: bool,
+        "Alive" is_alive: bool,
+        // Such a server is a live member, but does not count as alive here: it cannot vote.
+        "RaftStopped" has_stopped: bool => omit_zero,
+    }
+}
+
+impl Api {
+    /// Lists the voters by name, as a server's log has them and as this agent's `members` see them.
+    /// Those of another datacenter count as alive unless the members say otherwise.
+    pub async fn voters(
+        &self,
+        context: &RequestContext,
+        members: &[Member],
+    ) -> Result<Vec<Voter>, MethodError> {
+        let leader = self.look_up::<Leader>(context).await?;
+        // A client agent does not know what the servers of another datacenter run.
+        let is_foreign = self.is_foreign(context);
+        let addresses = if is_foreign || self.asks_consul(context) {
+            self.look_up::<Peers>(context).await?
+        } else {
+            self.look_up::<Voters>(context).await?
+        };
+        let servers: Vec<_> = members.iter().filter_map(tags::Server::of).collect();
+        let stopped = members.iter().filter(|member| {
+            member.status == MemberStatus::Alive && member.tags.contains_key(tags::RAFT_STOPPED)
+        });
+        let stopped: Vec<_> = stopped.map(|member| &member.name).collect();
+        let voter = |address: String| {
+            let same = servers
+                .iter()
+                .filter(|it| it.address.to_string() == address);
+            // A machine that got another name is two members.
+            let server = same.max_by_key(|it| it.status == MemberStatus::Alive);
+            let has_stopped = server.is_some_and(|it| stopped.contains(&&it.name));
+            Voter {
+                name: server.map_or(&address, |it| &it.name).clone(),
+                leads: address == leader,
+                is_alive: !has_stopped
+                    && server.map_or(is_foreign, |it| it.status == MemberStatus::Alive),
+                has_stopped,
+                address,
+            }
+        };
+        let mut voters: Vec<_> = addresses.into_iter().map(voter).collect();
+        voters.sort_by(|left, right| left.name.cmp(&right.name));
+        Ok(voters)
+    }
+}

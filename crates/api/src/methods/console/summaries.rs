@@ -1,0 +1,140 @@
+//! Sums up rows of the catalog in the shapes of Consul's console, which other dashboards read too.
+//!
+//! The agent that is asked does that, so the servers may be Consul's.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use herald_types::Status;
+
+use crate::wire::{CheckServiceNode, Map, NodeInfo, Text, filled, record};
+
+/// The key of a service's metadata that names the system which has registered it.
+const EXTERNAL_SOURCE: &str = "external-source";
+
+record! {
+    /// A service with the number of its checks. A node's check counts once for each instance there.
+    ServiceSummary<'a> {
+        "Name" name: Text<'a>,
+        "Tags" tags: Option<Vec<Text<'a>>>,
+        "Nodes" nodes: Vec<Text<'a>>,
+        "InstanceCount" instances: u64,
+        "ChecksPassing" passing: u64,
+        "ChecksWarning" warning: u64,
+        "ChecksCritical" critical: u64,
+        "ExternalSources" sources: Option<Vec<Text<'a>>>,
+        "GatewayConfig" gateway: Map<'a, Text<'a>>,
+    }
+}
+
+record! {
+    /// Counts all nodes, the instances of each service, and the checks of each name.
+    CatalogSummary<'a> {
+        "Nodes" nodes: Option<Vec<HealthSummary<'a>>>,
+        "Services" services: Option<Vec<HealthSummary<'a>>>,
+        "Checks" checks: Option<Vec<HealthSummary<'a>>>,
+    }
+}
+
+record! {
+    /// Counts entries by status. A node or an instance has the worst status of its own checks.
+    HealthSummary<'a> {
+        "Name" name: Text<'a> => omit_zero,
+        "Total" total: u64,
+        "Passing" passing: u64,
+        "Warning" warning: u64,
+        "Critical" critical: u64,
+    }
+}
+
+/// The parts of a [`ServiceSummary`] while its instances come.
+#[derive(Default)]
+struct ServiceParts<'a> {
+    checks: HealthSummary<'a>,
+    nodes: Vec<Text<'a>>,
+    tags: BTreeSet<Text<'a>>,
+    sources: BTreeSet<Text<'a>>,
+}
+
+impl<'a> ServiceSummary<'a> {
+    /// Sums up instances by service, in the order of the names.
+    pub fn all(rows: impl Iterator<Item = CheckServiceNode<'a>>) -> impl Iterator<Item = Self> {
+        let mut services: BTreeMap<_, ServiceParts<'_>> = BTreeMap::new();
+        for row in rows {
+            let (node, service) = (
+                row.node.unwrap_or_default(),
+                row.service.unwrap_or_default(),
+            );
+            let parts = services.entry(service.service).or_default();
+            parts.nodes.push(node.node);
+            parts.tags.extend(service.tags.into_iter().flatten());
+            let meta = service.meta.into_iter().flat_map(|meta| meta.0);
+            let sources = meta.filter(|(key, value)| key == EXTERNAL_SOURCE && !value.is_empty());
+            parts.sources.extend(sources.map(|(_, value)| value));
+            for check in row.checks.iter().flatten() {
+                parts.checks.add(check.status());
+            }
+        }
+        services.into_iter().map(|(name, mut parts)| {
+            parts.nodes.sort_unstable();
+            Self {
+                name,
+                tags: filled(parts.tags.into_iter().collect()),
+                instances: parts.nodes.len() as u64,
+                nodes: parts.nodes,
+                passing: parts.checks.passing,
+                warning: parts.checks.warning,
+                critical: parts.checks.critical,
+                sources: filled(parts.sources.into_iter().collect()),
+                gateway: Map::default(),
+            }
+        })
+    }
+}
+
+impl<'a> CatalogSummary<'a> {
+    /// Sums up nodes with everything on them.
+    pub fn of(rows: impl Iterator<Item = NodeInfo<'a>>) -> Self {
+        let [mut nodes, mut services, mut checks]: [BTreeMap<_, HealthSummary<'_>>; 3] =
+            Default::default();
+        for row in rows {
+            // By the id of the instance; the node's own checks have an empty one.
+            let mut worst = BTreeMap::new();
+            for check in row.checks.into_iter().flatten() {
+                let status = check.status();
+                checks.entry(check.name).or_default().add(status);
+                let known = worst.entry(check.service_id).or_insert(status);
+                *known = status.max(*known);
+            }
+            let status = |id: &str| worst.get(id).copied().unwrap_or(Status::Passing);
+            nodes.entry(Text::default()).or_default().add(status(""));
+            for instance in row.services.into_iter().flatten() {
+                services
+                    .entry(instance.service)
+                    .or_default()
+                    .add(status(&instance.id));
+            }
+        }
+        let [nodes, services, checks] = [nodes, services, checks].map(|all| {
+            let named = all
+                .into_iter()
+                .map(|(name, it)| HealthSummary { name, ..it });
+            filled(named.collect())
+        });
+        Self {
+            nodes,
+            services,
+            checks,
+        }
+    }
+}
+
+impl HealthSummary<'_> {
+    fn add(&mut self, status: Status) {
+        self.total += 1;
+        *match status {
+            Status::Passing => &mut self.passing,
+            Status::Warning => &mut self.warning,
+            Status::Critical => &mut self.critical,
+        } += 1;
+    }
+}

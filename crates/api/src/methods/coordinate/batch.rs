@@ -1,0 +1,390 @@
+//! Gathers the coordinates of nodes and writes them together: each agent sends its own every few
+//! seconds, and a command for each would fill the log with them.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use prometheus_client::metrics::counter::Counter;
+use rand::RngExt;
+use tokio::sync::Notify;
+
+use herald_base::clock;
+use herald_base::metrics::Metrics;
+use herald_base::task::Tasks;
+use herald_gossip::pool::Pool;
+use herald_store::coordinate::Location;
+use herald_types::{Coordinate, NodeName, RequestContext};
+
+use super::Update;
+use crate::server::Server;
+use crate::{Api, MethodError, ProposeError};
+
+/// Least time between two coordinates of one agent.
+const REPORT_INTERVAL: Duration = Duration::from_secs(15);
+/// A coordinate that has moved less than this since its last report has settled.
+const SETTLED: Duration = Duration::from_micros(500);
+/// Reports in a row that a settled coordinate skips. It is sent again after that: the catalog may have
+/// lost it.
+const SKIPS_MAX: u32 = 3;
+/// Coordinates that all agents of a datacenter together send in a second.
+const REPORTS_PER_SECOND: u64 = 64;
+/// Least time between two writes of coordinates; what comes in between waits.
+const WRITE_PERIOD: Duration = Duration::from_secs(5);
+
+/// Has the agent report the coordinate that its LAN pool finds, and a server write all reports.
+pub(crate) fn start(api: &Api, node: &NodeName, lan: &Pool, metrics: &Metrics, tasks: &Tasks) {
+    api.write_locations(WRITE_PERIOD, metrics, tasks);
+    let (api, node, lan) = (api.clone(), node.clone(), lan.clone());
+    let look = move || (lan.members().len(), lan.coordinate());
+    tasks.spawn(async move { api.report(node, look).await });
+}
+
+impl Api {
+    /// Starts to write the coordinates that agents report: the first one at once, then
+    /// all that have gathered once in every `period`.
+    pub fn write_locations(&self, period: Duration, metrics: &Metrics, tasks: &Tasks) {
+        let Ok(server) = self.server().cloned() else {
+            return;
+        };
+        let waiting = pending(&server);
+        show_waiting(&waiting, metrics);
+        let failures: Counter = metrics.register(
+            "directory_coordinates_failures",
+            "Writes of coordinates that failed and were repeated",
+            Counter::default(),
+        );
+
+        tasks.spawn(async move {
+            let mut told = false;
+            loop {
+                waiting.filled.notified().await;
+                let next = clock::now() + period;
+                match flush(&server).await {
+                    Ok(()) => told = false,
+
+                    Err(error) => {
+                        failures.inc();
+                        if !std::mem::replace(&mut told, true) {
+                            tracing::warn!("coordinates could not be written, will retry: {error}");
+                        }
+                        waiting.filled.notify_one();
+                    }
+                }
+                tokio::time::sleep_until(next).await;
+            }
+        });
+    }
+
+    /// Reports what each `look` gives: the number of members and the coordinate.
+    async fn report(&self, node: NodeName, look: impl Fn() -> (usize, Coordinate)) {
+        let context = RequestContext::default();
+        let mut told = false;
+        let (mut reported, mut skips) = (None, 0);
+        loop {
+            let interval = interval(look().0);
+            // Spread out, so that agents that started together do not report together.
+            let stagger = interval.mul_f64(rand::rng().random());
+            tokio::time::sleep(interval + stagger).await;
+            let (node, (_, coordinate)) = (node.clone(), look());
+            if skips < SKIPS_MAX && reported.is_some_and(|it| coordinate.shift(&it) < SETTLED) {
+                skips += 1;
+                continue;
+            }
+            let location = Location { node, coordinate };
+            match self.write(&context, Update(location)).await {
+                Ok(()) => (told, reported, skips) = (false, Some(coordinate), 0),
+                // Where there is no server to ask, nothing is wrong with the coordinate.
+                Err(error @ MethodError::NoServers) => {
+                    tracing::debug!("the coordinate of this node was not taken: {error}");
+                }
+                Err(error) => {
+                    if !std::mem::replace(&mut told, true) {
+                        tracing::warn!("the coordinate of this node was not taken: {error}");
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Least time between two reports of one agent, so that all of them together do not say too much.
+fn interval(members: usize) -> Duration {
+    let members = u64::try_from(members).unwrap_or(u64::MAX);
+    REPORT_INTERVAL.max(Duration::from_secs(members / REPORTS_PER_SECOND))
+}
+
+/// Shows how many wait. Does not keep them.
+#[expect(clippy::cast_precision_loss, reason = "a figure to be shown")]
+fn show_waiting(waiting: &Arc<PendingLocations>, metrics: &Metrics) {
+    let waiting = Arc::downgrade(waiting);
+    let help = "Nodes whose coordinates wait to be written";
+    metrics.show("directory_coordinates_waiting", help, move || {
+        waiting.upgrade().map_or(0, |waiting| waiting.len()) as f64
+    });
+}
+
+/// Commits all pending coordinates. Their senders were authorized one by one.
+async fn flush(server: &Server) -> Result<(), MethodError> {
+    loop {
+        let locations = pending(server).take();
+        if locations.is_empty() {
+            return Ok(());
+        }
+        let operations = vec![herald_store::Operation::Coordinate(locations.clone())];
+        if let Err(error) = server.commit(&RequestContext::default(), operations).await {
+            pending(server).give_back(locations);
+            return Err(error);
+        }
+    }
+}
+
+/// Nodes whose coordinates may wait.
+const NODES_MAX: usize = 16_384;
+
+/// Coordinates in one command: bounds its size in the log.
+const COMMAND_MAX: usize = 512;
+
+/// Coordinates that wait to be written: the newest one of each node.
+#[derive(Debug, Default)]
+pub(super) struct PendingLocations {
+    newest: Mutex<BTreeMap<NodeName, Coordinate>>,
+    filled: Notify,
+}
+
+impl PendingLocations {
+    /// Keeps the newest coordinate of a node.
+    ///
+    /// # Errors
+    /// Too many wait; nothing changed.
+    pub(super) fn put(&self, location: Location) -> Result<(), ProposeError> {
+        let mut newest = self.lock();
+        let full = newest.len() >= NODES_MAX;
+        match newest.entry(location.node) {
+            Entry::Vacant(_) if full => return Err(ProposeError::Busy { limit: NODES_MAX }),
+            Entry::Vacant(entry) => drop(entry.insert(location.coordinate)),
+            Entry::Occupied(mut entry) => drop(entry.insert(location.coordinate)),
+        }
+        self.filled.notify_one();
+        Ok(())
+    }
+
+    /// Takes up to [`COMMAND_MAX`] of them, in the order of names.
+    fn take(&self) -> Vec<Location> {
+        let mut newest = self.lock();
+        let taken = std::iter::from_fn(|| newest.pop_first());
+        let locations = taken.map(|(node, coordinate)| Location { node, coordinate });
+        locations.take(COMMAND_MAX).collect()
+    }
+
+    /// Takes back what could not be written, unless there is something newer.
+    fn give_back(&self, locations: Vec<Location>) {
+        let mut newest = self.lock();
+        for Location { node, coordinate } in locations {
+            newest.entry(node).or_insert(coordinate);
+        }
+    }
+
+    fn len(&self) -> usize {
+        self.lock().len()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeName, Coordinate>> {
+        self.newest.lock().expect("no holder of this lock panics")
+    }
+}
+
+/// Gives the coordinates that wait at `server`.
+pub(super) fn pending(server: &Server) -> Arc<PendingLocations> {
+    server.unreplicated()
+}
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+    use crate::Config;
+
+    use herald_raft as raft;
+    use herald_store::catalog::Operation;
+    use herald_store::catalog::Registration;
+    use herald_store::open_server;
+    use herald_types::{Address, Meta, Node};
+
+    fn location(node: &str, place: u32) -> Location {
+        let mut coordinate = Coordinate::START;
+        coordinate.vector[0] = place.into();
+        let node = node.parse().unwrap();
+        Location { node, coordinate }
+    }
+
+    async fn api(tasks: &Tasks) -> Api {
+        let (writer, reader) = open_server();
+        let metrics = Metrics::new();
+        let proposer = raft::alone(writer, &metrics, tasks).await;
+        Api::new(bounds(), reader, proposer)
+    }
+
+    fn bounds() -> Config {
+        Config {
+            datacenter: "dc1".parse().unwrap(),
+            address: ([127, 0, 0, 1], 8300).into(),
+            wait_default: Duration::from_secs(300),
+            wait_max: Duration::from_secs(600),
+            translate_wan_addrs: false,
+            limits: crate::Limits::default(),
+        }
+    }
+
+    async fn register(api: &Api, node: &str) {
+        let node = Node {
+            id: None,
+            name: node.parse().unwrap(),
+            address: Address::None,
+            tagged_addresses: BTreeMap::new(),
+            meta: Meta::default(),
+        };
+        let registration = Registration {
+            node,
+            skip_node_update: false,
+            service: None,
+            checks: Vec::new(),
+        };
+        let operation = Operation::Register(Box::new(registration));
+        let context = RequestContext::default();
+        api.apply(&context, vec![operation]).await.unwrap();
+    }
+
+    /// Waits until the catalog has this.
+    async fn becomes(api: &Api, location: Location) {
+        let key = herald_store::coordinate::Coordinates::scope_of(&location.node).into();
+        let mut watcher = api.reader().watch(&key);
+        loop {
+            let state = api.reader().state();
+            let found = state.coordinates.of(&location.node);
+            if found.is_some_and(|found| found.value.coordinate == location.coordinate) {
+                return;
+            }
+            watcher.changed().await;
+        }
+    }
+
+    #[tokio::test]
+    async fn the_first_coordinate_is_written_at_once_and_the_next_ones_together() {
+        let tasks = Tasks::new();
+        let api = api(&tasks).await;
+        let context = RequestContext::default();
+        for node in ["a", "b"] {
+            register(&api, node).await;
+        }
+        api.write_locations(Duration::from_millis(200), &Metrics::new(), &tasks);
+        let locate = async |node, place| {
+            api.write(&context, Update(location(node, place)))
+                .await
+                .unwrap();
+        };
+        locate("a", 1).await;
+        locate("nobody", 1).await;
+        becomes(&api, location("a", 1)).await;
+        let first = api.reader().applied();
+        for place in 2..50 {
+            locate("a", place).await;
+            locate("b", place).await;
+        }
+        becomes(&api, location("b", 49)).await;
+        becomes(&api, location("a", 49)).await;
+        // A machine that is busy may have begun another period in between.
+        assert!(api.reader().applied().0 - first.0 < 10);
+        assert!(tasks.stop(Duration::from_secs(10)).await);
+    }
+
+    #[tokio::test]
+    async fn a_client_agent_without_servers_and_another_datacenter_take_none() {
+        let context = RequestContext::default();
+        let refused = Api::client(bounds())
+            .write(&context, Update(location("a", 1)))
+            .await;
+        assert_eq!(refused, Err(MethodError::NoServers));
+        let elsewhere = RequestContext {
+            datacenter: Some("dc2".parse().unwrap()),
+            ..context
+        };
+        let tasks = Tasks::new();
+        let api = api(&tasks).await;
+        let refused = api.write(&elsewhere, Update(location("a", 1))).await;
+        assert_eq!(refused, Err(MethodError::NoPathToDatacenter));
+        assert_eq!(pending(api.server().unwrap()).len(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_agent_reports_where_it_is_every_15_to_30_seconds() {
+        let tasks = Tasks::new();
+        let api = api(&tasks).await;
+        let looks = std::cell::Cell::new(0);
+        let look = || {
+            looks.set(looks.get() + 1);
+            (3, location("a", looks.get()).coordinate)
+        };
+        let begin = clock::now();
+        let report = api.report("a".parse().unwrap(), look);
+        drop(tokio::time::timeout(Duration::from_secs(300), report).await);
+        assert_eq!(begin.elapsed(), Duration::from_secs(300));
+        // Two looks for each report, and one more before the one that never came.
+        assert!((21..=41).contains(&looks.get()), "{}", looks.get());
+        let waiting = pending(api.server().unwrap()).take();
+        assert_eq!(waiting, [location("a", looks.get() - 1)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_settled_coordinate_is_reported_every_fourth_time() {
+        let tasks = Tasks::new();
+        let api = api(&tasks).await;
+        let reports = std::cell::RefCell::new(Vec::new());
+        let look = || {
+            reports
+                .borrow_mut()
+                .push(pending(api.server().unwrap()).take().len());
+            (3, Coordinate::START)
+        };
+        let report = api.report("a".parse().unwrap(), look);
+        drop(tokio::time::timeout(Duration::from_secs(300), report).await);
+        // The first look of each turn finds the report of the turn before.
+        let turns: Vec<_> = reports.take().into_iter().step_by(2).skip(1).collect();
+        assert_eq!(turns[..9], [1, 0, 0, 0, 1, 0, 0, 0, 1]);
+    }
+
+    #[test]
+    fn many_agents_report_less_often() {
+        assert_eq!(interval(1), Duration::from_secs(15));
+        assert_eq!(interval(64 * 15), Duration::from_secs(15));
+        assert_eq!(interval(64 * 100), Duration::from_secs(100));
+    }
+
+    #[test]
+    fn the_newest_coordinate_of_a_node_wins() {
+        let waiting = PendingLocations::default();
+        for (node, place) in [("b", 1), ("a", 2), ("B", 3)] {
+            waiting.put(location(node, place)).unwrap();
+        }
+        let taken = waiting.take();
+        assert_eq!(taken, [location("a", 2), location("b", 3)]);
+        waiting.put(location("b", 4)).unwrap();
+        waiting.give_back(taken);
+        assert_eq!(waiting.take(), [location("a", 2), location("b", 4)]);
+    }
+
+    #[test]
+    fn too_many_nodes_are_refused_and_known_ones_are_not() {
+        let waiting = PendingLocations::default();
+        for number in 0..NODES_MAX {
+            waiting.put(location(&format!("n{number}"), 0)).unwrap();
+        }
+        let refused = waiting.put(location("one-more", 0));
+        assert_eq!(refused, Err(ProposeError::Busy { limit: NODES_MAX }));
+        waiting.put(location("n7", 1)).unwrap();
+        assert_eq!(waiting.len(), NODES_MAX);
+        assert_eq!(waiting.take().len(), COMMAND_MAX);
+        waiting.put(location("one-more", 0)).unwrap();
+    }
+}

@@ -1,0 +1,394 @@
+//! `Coordinate`: where nodes are in the network.
+
+mod batch;
+
+use std::collections::BTreeMap;
+
+use serde::{Serialize, Serializer};
+
+use self::batch::pending;
+pub(super) use self::batch::start;
+use crate::method::{Lookup, Read, Row, Write};
+use crate::server::Server;
+use crate::wire::{
+    DatacenterRequest, Decode, DecodeError, Encode, NodeRequest, QueryOptions, Text, encode,
+    parse_filled, record,
+};
+use crate::{Grants, MethodError, Resource, Right};
+use herald_base::document::Fields;
+use herald_base::msgpack::{Reader, Writer};
+use herald_gossip::pool::Pool;
+use herald_store::Scope;
+use herald_store::State;
+use herald_store::coordinate::Coordinates;
+use herald_store::coordinate::Location;
+use herald_types::{
+    Coordinate, CoordinateError, Datacenter, Member, MemberStatus, NameError, NodeName,
+    RequestContext,
+};
+
+/// Lists the known coordinates by the name of their node.
+#[derive(Debug)]
+pub struct ListNodes;
+
+impl Read for ListNodes {
+    const METHOD: &'static str = "Coordinate.ListNodes";
+    const FIELD: &'static str = "Coordinates";
+    type Request<'a> = DatacenterRequest<'a>;
+    type Row<'a> = LocationRecord;
+
+    fn new(request: &DatacenterRequest<'_>) -> Result<Self, MethodError> {
+        refuse_filter(&request.options)?;
+        Ok(Self)
+    }
+
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        vec![Coordinates::below("")]
+    }
+
+    fn size(&self, state: &State) -> usize {
+        state.catalog.node_count()
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        _: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        state
+            .coordinates
+            .list("")
+            .map(|(_, row)| row_of(&row.value))
+    }
+}
+
+/// Lists the coordinate of one node, if it is known.
+#[derive(Debug)]
+pub struct OfNode(Option<NodeName>);
+
+impl Read for OfNode {
+    const METHOD: &'static str = "Coordinate.Node";
+    const FIELD: &'static str = "Coordinates";
+    type Request<'a> = NodeRequest<'a>;
+    type Row<'a> = LocationRecord;
+
+    fn new(request: &NodeRequest<'_>) -> Result<Self, MethodError> {
+        refuse_filter(&request.options)?;
+        Ok(Self(request.node.parse().ok()))
+    }
+
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        vec![
+            self.0
+                .as_ref()
+                .map_or(Coordinates::below(""), Coordinates::scope_of),
+        ]
+    }
+
+    fn size(&self, _: &State) -> usize {
+        1
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        _: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        self.0
+            .iter()
+            .filter_map(|name| state.coordinates.of(name))
+            .map(|row| row_of(&row.value))
+    }
+}
+
+impl Row for LocationRecord {
+    fn redact(&mut self, grants: &dyn Grants) -> bool {
+        grants.allow(Resource::NODE.read(&self.node))
+    }
+}
+
+/// Sets the coordinate of a node. It shows within five seconds or so, if there is such a node then.
+#[derive(Debug)]
+pub struct Update(pub Location);
+
+impl Write for Update {
+    const METHOD: &'static str = "Coordinate.Update";
+    type Request<'a> = CoordinateUpdate<'a>;
+    type Reply = ();
+
+    fn new(request: CoordinateUpdate<'_>) -> Result<Self, MethodError> {
+        let (_, location) = request.validate().map_err(MethodError::invalid)?;
+        Ok(Self(location))
+    }
+
+    fn request(&self) -> Vec<u8> {
+        encode(&CoordinateUpdate {
+            coordinate: Some((&self.0.coordinate).into()),
+            node: self.0.node.as_str().into(),
+            ..CoordinateUpdate::default()
+        })
+    }
+
+    fn rights<'a>(&'a self, _: &'a State) -> Vec<Right<'a>> {
+        vec![Resource::NODE.write(self.0.node.as_str())]
+    }
+
+    async fn run(self, server: &Server, _: &RequestContext) -> Result<(), MethodError> {
+        Ok(pending(server).put(self.0)?)
+    }
+}
+
+/// Lists the servers whose coordinates the WAN pool knows, in the order of the datacenters and by name.
+#[derive(Debug)]
+pub struct ListDatacenters;
+
+impl Lookup for ListDatacenters {
+    const METHOD: &'static str = "Coordinate.ListDatacenters";
+    const HAS_DATACENTER: bool = false;
+    type Reply = Vec<DatacenterRecord>;
+
+    fn answer(server: &Server) -> Self::Reply {
+        let members = server.wan().map(Pool::members).unwrap_or_default();
+        by_datacenter(&server.datacenters(), &members, |name| {
+            server.wan()?.coordinate_of(name)
+        })
+    }
+}
+
+/// Refuses a filter: one that is ignored would look as if everything matched.
+fn refuse_filter(options: &QueryOptions<'_>) -> Result<(), MethodError> {
+    if options.filter.is_empty() {
+        return Ok(());
+    }
+    Err(MethodError::invalid(
+        "a filter is not supported by this read",
+    ))
+}
+
+fn by_datacenter(
+    known: &[Datacenter],
+    members: &[Member],
+    coordinate_of: impl Fn(&str) -> Option<Coordinate>,
+) -> Vec<DatacenterRecord> {
+    let mut found: BTreeMap<&str, Vec<LocationRecord>> = BTreeMap::new();
+    let is_there =
+        |member: &&Member| !matches!(member.status, MemberStatus::None | MemberStatus::Left);
+    for member in members.iter().filter(is_there) {
+        let Some(datacenter) = member.tags.get("dc") else {
+            continue;
+        };
+        let servers = found.entry(datacenter).or_default();
+        if let Some(coordinate) = coordinate_of(&member.name) {
+            servers.push(LocationRecord::new(
+                short_name(member, datacenter),
+                &coordinate,
+            ));
+        }
+    }
+    known
+        .iter()
+        .map(|datacenter| {
+            let mut servers = found.remove(datacenter.as_str()).unwrap_or_default();
+            servers.sort_unstable_by(|one, other| one.node.cmp(&other.node));
+            DatacenterRecord {
+                datacenter: datacenter.to_string(),
+                area: "wan".to_owned(),
+                servers,
+            }
+        })
+        .collect()
+}
+
+/// The name of a server's node: in the WAN pool its datacenter follows after a dot.
+fn short_name<'a>(member: &'a Member, datacenter: &str) -> &'a str {
+    let name = member.name.as_str();
+    let node = name.strip_suffix(datacenter);
+    node.and_then(|node| node.strip_suffix('.')).unwrap_or(name)
+}
+
+fn row_of(location: &Location) -> LocationRecord {
+    LocationRecord::new(location.node.as_str(), &location.coordinate)
+}
+
+/// The numbers of a place: as many as there are dimensions, or any other number of them, of which
+/// only the first ones are kept.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Vector {
+    numbers: [f64; Coordinate::DIMENSIONS],
+    /// How many there were.
+    count: usize,
+}
+
+impl Vector {
+    /// The numbers; none where there were too many, which is no place either.
+    pub(crate) fn as_slice(&self) -> &[f64] {
+        self.numbers.get(..self.count).unwrap_or_default()
+    }
+}
+
+impl FromIterator<f64> for Vector {
+    fn from_iter<I: IntoIterator<Item = f64>>(numbers: I) -> Self {
+        let mut vector = Self::default();
+        for number in numbers {
+            if let Some(kept) = vector.numbers.get_mut(vector.count) {
+                *kept = number;
+            }
+            vector.count += 1;
+        }
+        vector
+    }
+}
+
+impl Decode<'_> for Vector {
+    fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        (0..reader.array()?).map(|_| f64::read(reader)).collect()
+    }
+}
+
+impl Serialize for Vector {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        out.collect_seq(self.as_slice())
+    }
+}
+
+#[cfg(any(test, feature = "test-support"))]
+impl crate::wire::schema::Schema for Vector {
+    fn schema(named: &mut crate::wire::schema::Named) -> serde_json::Value {
+        Vec::<f64>::schema(named)
+    }
+}
+
+impl Encode for Vector {
+    fn write(&self, writer: &mut Writer<'_>) {
+        let numbers = self.as_slice();
+        writer.array(numbers.len());
+        for number in numbers {
+            writer.float(*number);
+        }
+    }
+}
+
+record! {
+    /// A coordinate, in seconds.
+    CoordinateRecord {
+        "Vec" vector: Vector,
+        "Error" error: f64,
+        "Adjustment" adjustment: f64,
+        "Height" height: f64,
+    }
+}
+
+record! {
+    /// Where a node is. There are no network segments, so that the name of one is always empty.
+    LocationRecord {
+        "Node" node: String,
+        "Segment" segment: String,
+        "Coord" coordinate: CoordinateRecord,
+    }
+}
+
+record! {
+    /// A datacenter with its servers.
+    DatacenterRecord {
+        "Datacenter" datacenter: String,
+        "AreaID" area: String,
+        "Coordinates" servers: Vec<LocationRecord>,
+    }
+}
+
+record! {
+    /// Says where a node is.
+    CoordinateUpdate<'a> {
+        "Coord" coordinate: Option<CoordinateRecord>,
+        "Datacenter" datacenter: Text<'a>,
+        "Node" node: Text<'a>,
+        "Segment" segment: Text<'a>,
+        "Token" token: Text<'a>,
+    }
+}
+
+impl From<&Coordinate> for CoordinateRecord {
+    fn from(coordinate: &Coordinate) -> Self {
+        Self {
+            adjustment: coordinate.adjustment,
+            error: coordinate.error,
+            height: coordinate.height,
+            vector: coordinate.vector.into_iter().collect(),
+        }
+    }
+}
+
+impl LocationRecord {
+    /// Where the node of this name is.
+    pub(crate) fn new(node: &str, coordinate: &Coordinate) -> Self {
+        Self {
+            coordinate: coordinate.into(),
+            node: node.into(),
+            segment: String::new(),
+        }
+    }
+}
+
+/// Characters of a network segment that an error shows.
+const SHOWN_MAX: usize = 64;
+
+/// Refusal of a coordinate. Nothing was changed, and the same is refused again.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LocationError {
+    /// It names no node.
+    #[error("Must provide node")]
+    NoNode,
+    /// No node can have that name.
+    #[error(transparent)]
+    Name(#[from] NameError),
+    /// There are no network segments.
+    #[error("field Segment: {segment:?}, but there are no network segments")]
+    Segment {
+        /// Its first characters.
+        segment: String,
+    },
+    /// There is no coordinate.
+    #[error("field Coord: it is missing")]
+    NoCoordinate,
+    /// Its numbers are invalid.
+    #[error(transparent)]
+    Coordinate(#[from] CoordinateError),
+    /// No datacenter can have that name.
+    #[error("No path to datacenter")]
+    NoPathToDatacenter,
+}
+
+impl CoordinateUpdate<'_> {
+    /// Reads the body of `/v1/coordinate/update`.
+    pub fn from_fields(fields: &mut Fields<'_>) -> Self {
+        Self {
+            datacenter: fields.get("Datacenter"),
+            node: fields.get("Node"),
+            segment: fields.get("Segment"),
+            coordinate: fields.object("Coord", |fields| CoordinateRecord {
+                vector: fields.get::<Vec<_>>("Vec").into_iter().collect(),
+                error: fields.get("Error"),
+                adjustment: fields.get("Adjustment"),
+                height: fields.get("Height"),
+            }),
+            ..Self::default()
+        }
+    }
+
+    /// Gives the location, and the datacenter if one is named.
+    pub fn validate(self) -> Result<(Option<Datacenter>, Location), LocationError> {
+        let datacenter =
+            parse_filled(&self.datacenter).map_err(|_| LocationError::NoPathToDatacenter)?;
+        let node = parse_filled(&self.node)?.ok_or(LocationError::NoNode)?;
+        if !self.segment.is_empty() {
+            let segment = self.segment.chars().take(SHOWN_MAX).collect();
+            return Err(LocationError::Segment { segment });
+        }
+        let it = self.coordinate.ok_or(LocationError::NoCoordinate)?;
+        let coordinate = Coordinate::new(it.vector.as_slice(), it.error, it.adjustment, it.height)?;
+        Ok((datacenter, Location { node, coordinate }))
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,118 @@
+//! `Internal.Failovers`: tells client agents which names fail over, and to where.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use herald_store::failover::Failovers;
+use herald_store::{Scope, State};
+use herald_types::{Consistency, Datacenter, Failover, RequestContext};
+
+use crate::method::{Read, Row};
+use crate::methods::health::ServiceNodes;
+use crate::methods::redact::reads_service;
+use crate::wire::{DatacenterRequest, ServiceRequest, Text, record};
+use crate::{Api, Grants, HealthFilter, MethodError};
+
+/// Longest wait for one datacenter, as DNS has it.
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+record! {
+    /// A service in lower case, and the datacenters that answer its name while it has no instance up.
+    FailoverRecord<'a> {
+        "Name" name: Text<'a>,
+        "Datacenters" datacenters: Text<'a>,
+        // The first of them that has an instance up. Only the overview tells it.
+        "AnsweredBy" answered_by: String [later] => omit_zero,
+    }
+}
+
+impl<'a> FailoverRecord<'a> {
+    pub(super) fn new((name, failover): (&'a str, &Failover)) -> Self {
+        Self {
+            name: name.into(),
+            datacenters: failover.to_string().into(),
+            answered_by: String::new(),
+        }
+    }
+}
+
+impl Row for FailoverRecord<'_> {
+    fn redact(&mut self, grants: &dyn Grants) -> bool {
+        reads_service(grants, &self.name)
+    }
+}
+
+impl Api {
+    /// Fills in which datacenter answers each of these names now, if any does within a second.
+    pub async fn find_answering(&self, caller: &RequestContext, names: &mut [FailoverRecord<'_>]) {
+        let mut searches = Vec::new();
+        for name in names {
+            searches.push(async move {
+                let datacenters = name.datacenters.split(',').filter_map(|it| it.parse().ok());
+                let mut reads = Vec::new();
+                for datacenter in datacenters.collect::<Vec<Datacenter>>() {
+                    reads.push(self.if_it_answers(caller, &name.name, datacenter));
+                }
+                let first = join_all(reads).await.into_iter().flatten().next();
+                name.answered_by = first.map(|it| it.to_string()).unwrap_or_default();
+            });
+        }
+        join_all(searches).await;
+    }
+
+    /// Gives `datacenter` back if it has an instance of `service` that DNS would answer.
+    async fn if_it_answers(
+        &self,
+        caller: &RequestContext,
+        service: &str,
+        datacenter: Datacenter,
+    ) -> Option<Datacenter> {
+        let context = RequestContext {
+            token: caller.token.clone(),
+            datacenter: Some(datacenter.clone()),
+            consistency: Consistency::Stale,
+            deadline: Some(TIMEOUT),
+            ..RequestContext::default()
+        };
+        let request = ServiceRequest {
+            service_name: service.into(),
+            health_filter: HealthFilter::NotCritical as i64,
+            ..ServiceRequest::default()
+        };
+        let answer = self.read::<ServiceNodes>(&context, &request).await.ok()?;
+        let has_instance = answer.encode_now(|mut rows| rows.next().is_some()).ok()?;
+        has_instance.then_some(datacenter)
+    }
+}
+
+/// Lists the services whose names fail over.
+#[derive(Debug)]
+pub(crate) struct List;
+
+impl Read for List {
+    const METHOD: &'static str = "Internal.Failovers";
+    const FIELD: &'static str = "Failovers";
+    type Request<'a> = DatacenterRequest<'a>;
+    type Row<'a> = FailoverRecord<'a>;
+
+    fn new(_: &DatacenterRequest<'_>) -> Result<Self, MethodError> {
+        Ok(Self)
+    }
+
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        vec![Failovers::below("")]
+    }
+
+    fn size(&self, state: &State) -> usize {
+        state.failovers.count()
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        _: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        state.failovers.in_force().map(FailoverRecord::new)
+    }
+}

@@ -1,0 +1,235 @@
+//! Methods on a catalog in memory and pools on loopback, and recorded calls to compare them with.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use herald_base::metrics::Metrics;
+use herald_base::msgpack::{Reader, Writer};
+use herald_base::task::Tasks;
+use herald_gossip::admission::Open;
+use herald_gossip::membership::Membership;
+use herald_gossip::pool::{self, Pool, Scope};
+use herald_gossip::serf::{self, Own};
+use herald_gossip::{swim, wire};
+use herald_raft as raft;
+use herald_rpc::{Call, CallResult, Service as _};
+use herald_store::open_server;
+use herald_types::{Index, RequestContext};
+
+use super::Methods;
+use crate::wire::{Decode, Encode};
+use crate::{Api, Config};
+
+/// The server of the recordings.
+const SERVER: &str = "127.0.0.81:27300";
+
+/// Methods of a server `rsrv` in `dc1`.
+pub(super) struct Fixture {
+    pub(super) methods: Methods,
+    /// Keeps the tasks of the pools.
+    tasks: Tasks,
+}
+
+impl Fixture {
+    pub(super) async fn new() -> Self {
+        Self::of_datacenter("dc1").await
+    }
+
+    /// The same server under the name of another datacenter.
+    pub(super) async fn of_datacenter(datacenter: &str) -> Self {
+        let (writer, reader) = open_server();
+        let (metrics, tasks) = (Metrics::new(), Tasks::new());
+        let proposer = raft::alone_at(SERVER.parse().unwrap(), writer, &metrics, &tasks).await;
+        let config = Config::new(datacenter.parse().unwrap(), SERVER.parse().unwrap());
+        let membership = Membership {
+            lan: pool(Scope::Lan, "rsrv", Ipv4Addr::LOCALHOST, &tasks),
+            wan: Some(pool(Scope::Wan, "rsrv.dc1", Ipv4Addr::LOCALHOST, &tasks)),
+        };
+        let api = Api::new(config, reader, proposer).in_pools(Some(membership.clone()));
+        Self {
+            methods: Methods::new(api, membership),
+            tasks,
+        }
+    }
+
+    /// Another agent in the LAN pool, once the server knows it.
+    pub(super) async fn with_agent(self, name: &str) -> Self {
+        let lan = &self.methods.membership.lan;
+        let agent = pool(Scope::Lan, name, Ipv4Addr::LOCALHOST, &self.tasks);
+        let mut changes = lan.members_changed();
+        let target = lan.address().to_string().parse().unwrap();
+        let joined = agent.join(&[target], false).await;
+        assert_eq!(joined.reached, 1, "{:?}", joined.failed);
+        while lan.members().len() < 2 {
+            changes.changed().await.unwrap();
+        }
+        self
+    }
+
+    /// One more agent at `ip` with a name that another one has, once the pool has refused it that.
+    pub(super) async fn with_namesake(self, name: &str, ip: Ipv4Addr) -> Self {
+        let lan = &self.methods.membership.lan;
+        let agent = pool(Scope::Lan, name, ip, &self.tasks);
+        let target = lan.address().to_string().parse().unwrap();
+        agent.join(&[target], false).await;
+        while !lan.refuses(name, ip.into()) {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        self
+    }
+
+    /// Calls as a peer with a certificate.
+    pub(super) async fn call(&self, method: &str, body: &[u8]) -> CallResult {
+        self.call_as(true, method, body).await
+    }
+
+    pub(super) async fn call_as(&self, verified: bool, method: &str, body: &[u8]) -> CallResult {
+        let peer = IpAddr::V4(Ipv4Addr::LOCALHOST);
+        let call = Call {
+            method,
+            body,
+            peer,
+            verified,
+        };
+        self.methods.call(call).await
+    }
+
+    /// Calls from another address.
+    pub(super) async fn call_from(&self, ip: Ipv4Addr, method: &str, body: &[u8]) -> CallResult {
+        let call = Call {
+            method,
+            body,
+            peer: ip.into(),
+            verified: true,
+        };
+        self.methods.call(call).await
+    }
+
+    /// Calls with a request, for an answer that must be a result.
+    pub(super) async fn ask(&self, method: &str, request: &impl Encode) -> Vec<u8> {
+        let answer = self.call(method, &written(request)).await;
+        answer.unwrap_or_else(|fault| panic!("{method}: {fault}"))
+    }
+
+    pub(super) async fn write(&self, operation: impl Into<herald_store::Operation>) -> Index {
+        let context = RequestContext::default();
+        let server = self.methods.api.server().unwrap();
+        server.commit(&context, vec![operation]).await.unwrap().0
+    }
+}
+
+fn pool(scope: Scope, name: &str, ip: Ipv4Addr, tasks: &Tasks) -> Pool {
+    let bind = SocketAddr::from((ip, 0));
+    let config = pool::Config {
+        scope,
+        bind,
+        own: Own {
+            name: name.into(),
+            address: bind,
+            tags: BTreeMap::from([("dc".to_owned(), "dc1".to_owned())]),
+        },
+        swim: swim::Config {
+            gossip_interval: Duration::from_millis(20),
+            ..swim::Config::lan()
+        },
+        serf: serf::Config::default(),
+        wire: wire::Settings {
+            label: Arc::from([]),
+            compress: true,
+            verify_incoming: true,
+            verify_outgoing: true,
+        },
+        keyring: None,
+        keyring_file: None,
+        snapshot: None,
+        rejoin_after_leave: false,
+        allowed: Vec::new(),
+        streams_max: 16,
+    };
+    Pool::start(config, Arc::new(Open), &Metrics::new(), tasks).unwrap()
+}
+
+pub(super) fn written(value: &impl Encode) -> Vec<u8> {
+    let mut out = Vec::new();
+    value.write(&mut Writer::old(&mut out));
+    out
+}
+
+pub(super) fn read<'a, T: Decode<'a>>(octets: &'a [u8]) -> T {
+    T::read(&mut Reader::new(octets)).unwrap()
+}
+
+/// A recorded call.
+pub(super) struct Recorded {
+    /// Its place among the calls of the caller.
+    pub(super) sequence: u64,
+    pub(super) method: String,
+    pub(super) request: Vec<u8>,
+    /// What the caller said that it could not; empty for a result.
+    pub(super) error: String,
+    pub(super) response: Vec<u8>,
+    /// Whether the server had access control switched on.
+    pub(super) guarded: bool,
+    /// Whether an agent sent it, which writes every field and in order.
+    pub(super) canonical: bool,
+}
+
+/// The calls of a file below `tests/vectors/rpc`, without the snapshots, which are none.
+pub(super) fn recorded(file: &str) -> Vec<Recorded> {
+    let entries = entries(file).into_iter();
+    let calls = entries.filter(|entry| !text(entry, "method").starts_with("SNAPSHOT"));
+    calls.map(|entry| Recorded::of(&entry)).collect()
+}
+
+/// The snapshot connections of a file, from after the first octet: request and answer.
+pub(super) fn recorded_snapshots(file: &str) -> Vec<(Vec<u8>, Vec<u8>)> {
+    let entries = entries(file).into_iter();
+    let snapshots = entries.filter(|entry| text(entry, "method").starts_with("SNAPSHOT"));
+    let pair = |entry| {
+        (
+            octets(&entry, "request_hex")[1..].to_owned(),
+            octets(&entry, "response_hex"),
+        )
+    };
+    snapshots.map(pair).collect()
+}
+
+fn entries(file: &str) -> Vec<serde_json::Value> {
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/vectors/rpc");
+    let text = std::fs::read(directory.join(file)).unwrap();
+    serde_json::from_slice(&text).unwrap()
+}
+
+fn text<'a>(entry: &'a serde_json::Value, name: &str) -> &'a str {
+    entry[name].as_str().unwrap_or_default()
+}
+
+fn octets(entry: &serde_json::Value, name: &str) -> Vec<u8> {
+    let hex = text(entry, name).as_bytes();
+    data_encoding::HEXLOWER.decode(hex).unwrap()
+}
+
+impl Recorded {
+    fn of(entry: &serde_json::Value) -> Self {
+        let body = |octets: Vec<u8>| {
+            let mut reader = Reader::new(&octets);
+            reader.skip().unwrap();
+            reader.rest().to_owned()
+        };
+        let header = &entry["decoded"]["response_header"];
+        let error = &entry["decoded"]["response_header"]["Error"];
+        Self {
+            sequence: header["Seq"].as_u64().unwrap(),
+            method: text(entry, "method").to_owned(),
+            request: body(octets(entry, "request_hex")),
+            error: error.as_str().unwrap().to_owned(),
+            response: body(octets(entry, "response_hex")),
+            guarded: text(entry, "source").contains("ACL on"),
+            canonical: text(entry, "source").starts_with("agent")
+                && !text(entry, "source").contains("test client"),
+        }
+    }
+}

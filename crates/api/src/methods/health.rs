@@ -1,0 +1,224 @@
+//! `Health`: checks, and instances with the checks that decide about them.
+
+use herald_store::Scope;
+use herald_store::State;
+use herald_store::catalog::{CheckEntry, NodeEntry, WatchKey};
+use herald_types::{Datacenter, NodeName, Status, StatusError};
+
+use super::select::{OneService, node_name};
+use crate::MethodError;
+use crate::filter::{HealthRow, RowKind, check_row};
+use crate::method::Read;
+use crate::selection::{HealthFilter, Selection, hides_doubted};
+use crate::wire::{CheckServiceNode, HealthCheck, NodeRequest, ServiceRequest, StateRequest};
+
+/// Lists the instances of a service with their nodes and checks.
+#[derive(Debug)]
+pub struct ServiceNodes {
+    service: OneService,
+    /// Whether the caller is herald. It gets instances on doubted nodes with a mark, and the time of
+    /// each instance's fault. Others get those instances only where no other one passes.
+    marks_doubted: bool,
+}
+
+impl Read for ServiceNodes {
+    const METHOD: &'static str = "Health.ServiceNodes";
+    const FIELD: &'static str = "Nodes";
+    type Request<'a> = ServiceRequest<'a>;
+    type Row<'a> = CheckServiceNode<'a>;
+
+    fn new(request: &ServiceRequest<'_>) -> Result<Self, MethodError> {
+        let mut service = OneService::new(request, RowKind::Health)?;
+        service.selection.health = HealthFilter::numbered(request.health_filter);
+        Ok(Self {
+            service,
+            marks_doubted: request.doubted,
+        })
+    }
+
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        vec![self.service.key(WatchKey::ServiceHealth)]
+    }
+
+    fn size(&self, state: &State) -> usize {
+        self.service.size(state)
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        datacenter: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        let selection = &self.service.selection;
+        let rows = || {
+            self.service.instances(state).filter(|&(node, instance)| {
+                let row = HealthRow {
+                    node,
+                    instance,
+                    datacenter,
+                };
+                selection.takes_healthy(node, instance) && selection.takes_row(&row)
+            })
+        };
+        let hides = !self.marks_doubted && hides_doubted(state, rows());
+        let shown = rows().filter(move |(node, _)| !(hides && node.doubted));
+        let shown = selection.in_order(state, shown, |(node, _)| node);
+        shown.map(|(node, instance)| {
+            let mut row = CheckServiceNode::new(node, instance, datacenter);
+            if self.marks_doubted {
+                row.doubted = node.doubted;
+                if let Some(fault) = node.fault_of(instance) {
+                    let checks = row.checks.iter_mut().flatten();
+                    let same = checks.filter(|check| check.id == fault.check.id.as_str());
+                    same.for_each(|check| check.since = fault.since.0);
+                }
+            }
+            row
+        })
+    }
+
+    /// Servers of Consul select by health only from 1.19 on.
+    fn keeps(&self, row: &CheckServiceNode<'_>) -> bool {
+        self.service.selection.health.takes(row.status())
+    }
+}
+
+/// Lists the checks of a node and of its services.
+#[derive(Debug)]
+pub struct NodeChecks {
+    name: Option<NodeName>,
+    selection: Selection,
+}
+
+impl Read for NodeChecks {
+    const METHOD: &'static str = "Health.NodeChecks";
+    const FIELD: &'static str = "HealthChecks";
+    type Request<'a> = NodeRequest<'a>;
+    type Row<'a> = HealthCheck<'a>;
+
+    fn new(request: &NodeRequest<'_>) -> Result<Self, MethodError> {
+        Ok(Self {
+            name: node_name(request)?,
+            selection: Selection::new(&request.options, RowKind::Check)?,
+        })
+    }
+
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        let name = self.name.clone();
+        vec![name.map_or(WatchKey::Nodes, WatchKey::NodeChecks)]
+    }
+
+    fn size(&self, state: &State) -> usize {
+        let entry = self.name.as_ref().and_then(|name| state.catalog.node(name));
+        self.selection
+            .weigh(entry.map_or(0, |entry| entry.checks().count()))
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        _: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        let node = self.name.iter().filter_map(|name| state.catalog.node(name));
+        let checks = node.flat_map(|node| node.checks().map(|check| (&**node, &**check)));
+        select(&self.selection, state, checks)
+    }
+}
+
+/// Lists the checks of a service's instances, by node and id.
+#[derive(Debug)]
+pub struct ServiceChecks(OneService);
+
+impl Read for ServiceChecks {
+    const METHOD: &'static str = "Health.ServiceChecks";
+    const FIELD: &'static str = "HealthChecks";
+    type Request<'a> = ServiceRequest<'a>;
+    type Row<'a> = HealthCheck<'a>;
+
+    fn new(request: &ServiceRequest<'_>) -> Result<Self, MethodError> {
+        OneService::new(request, RowKind::Check).map(Self)
+    }
+
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        self.0.selection.keys(self.0.key(WatchKey::ServiceChecks))
+    }
+
+    fn size(&self, state: &State) -> usize {
+        self.0.size(state)
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        _: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        let checks = self
+            .0
+            .instances(state)
+            .flat_map(|(node, instance)| instance.checks.iter().map(move |check| (node, &**check)));
+        let mut checks: Vec<_> = checks.collect();
+        checks.sort_by_key(|&(node, entry)| (&node.node.name, &entry.check.id));
+        select(&self.0.selection, state, checks.into_iter())
+    }
+}
+
+/// Lists the checks with a status, or all for `any`. An unknown status has none.
+#[derive(Debug)]
+pub struct ChecksInState {
+    status: Result<Option<Status>, StatusError>,
+    selection: Selection,
+}
+
+impl Read for ChecksInState {
+    const METHOD: &'static str = "Health.ChecksInState";
+    const FIELD: &'static str = "HealthChecks";
+    type Request<'a> = StateRequest<'a>;
+    type Row<'a> = HealthCheck<'a>;
+
+    fn new(request: &StateRequest<'_>) -> Result<Self, MethodError> {
+        Ok(Self {
+            status: match &*request.state {
+                "any" => Ok(None),
+                text => text.parse().map(Some),
+            },
+            selection: Selection::new(&request.options, RowKind::Check)?
+                .on_nodes(request.node_meta.as_ref(), &request.source),
+        })
+    }
+
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        self.selection.keys(WatchKey::Checks)
+    }
+
+    fn size(&self, _: &State) -> usize {
+        if self.status.is_err() { 0 } else { usize::MAX }
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        _: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        let checks = self
+            .status
+            .iter()
+            .flat_map(|status| state.catalog.checks_in(*status));
+        let checks = checks.map(|(node, entry, _)| (&**node, &**entry));
+        select(&self.selection, state, checks)
+    }
+}
+
+/// Makes rows of the checks that `selection` takes, in its order.
+fn select<'a>(
+    selection: &'a Selection,
+    state: &State,
+    checks: impl Iterator<Item = (&'a NodeEntry, &'a CheckEntry)> + 'a,
+) -> impl Iterator<Item = HealthCheck<'a>> {
+    let rows = checks.map(|(node, entry)| (node, entry, node.owner_of(entry).map(AsRef::as_ref)));
+    let rows = rows.filter(|(node, entry, owner)| {
+        selection.takes_node(&node.node)
+            && selection.takes_row(&check_row(node, &entry.check, *owner))
+    });
+    let rows = selection.in_order(state, rows, |(node, ..)| node);
+    rows.map(|(node, entry, owner)| HealthCheck::new(node, entry, owner))
+}

@@ -1,0 +1,330 @@
+//! `Internal`: events, keys, and what pages for people show.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+
+use itertools::Either;
+
+use herald_gossip::keyring::Key;
+use herald_gossip::serf::KeyOperation;
+use herald_rpc::{Call, CallResult, Fault};
+use herald_store::Scope;
+use herald_store::State;
+use herald_store::catalog::{NodeEntry, WatchKey};
+use herald_types::{Datacenter, NodeName, RequestContext, ServiceName};
+
+use super::select::all_instances;
+use crate::filter::{HealthRow, NodeRow, RowKind};
+use crate::method::{Read, Write};
+use crate::rpc::{Methods, decode, token};
+use crate::selection::{HealthFilter, Selection, instances_of};
+use crate::server::Server;
+use crate::wire::{
+    self, CheckServiceNode, DatacenterRequest, Encoded, EventFireRequest, KeyringReply,
+    KeyringRequest, NodeRequest, QueryMeta, ServiceDumpRequest, encode,
+};
+use crate::{KeyQueryOptions, PoolKeys, event};
+use crate::{MethodError, Resource, Right};
+
+/// What a caller is told that has proven nothing about itself, before it learns or changes a key.
+const UNVERIFIED: &str = "gossip keys are listed and changed here only for callers with a verified \
+    certificate (verify_incoming with ca_file, cert_file and key_file): use the keyring command or \
+    /v1/operator/keyring on a server";
+/// Characters of an operation's name that an error shows.
+const SHOWN_MAX: usize = 64;
+
+/// Tells all agents of the datacenter an event, as the agent that was asked has written it. It fails
+/// if the event has no name, or is too long; no agent was told then.
+#[derive(Debug)]
+pub struct EventFire {
+    pub name: String,
+    pub payload: Vec<u8>,
+}
+
+impl Write for EventFire {
+    const METHOD: &'static str = "Internal.EventFire";
+    type Request<'a> = EventFireRequest<'a>;
+    type Reply = Encoded;
+
+    fn new(request: EventFireRequest<'_>) -> Result<Self, MethodError> {
+        Ok(Self {
+            name: request.name.into(),
+            payload: request.payload.into(),
+        })
+    }
+
+    fn request(&self) -> Vec<u8> {
+        let mut request = EventFireRequest {
+            name: self.name.as_str().into(),
+            payload: &self.payload,
+            ..EventFireRequest::default()
+        };
+        // Else a server of Consul waits for a leader.
+        request.options.allow_stale = true;
+        encode(&request)
+    }
+
+    fn rights<'a>(&'a self, _: &'a State) -> Vec<Right<'a>> {
+        vec![Resource::EVENT.write(&self.name)]
+    }
+
+    async fn run(self, server: &Server, _: &RequestContext) -> Result<Encoded, MethodError> {
+        let pools = server.membership.as_ref().ok_or(MethodError::NoServers)?;
+        let fired = event::fire(&pools.lan, &self.name, &self.payload).await;
+        fired.map_err(MethodError::invalid)?;
+        Ok(Encoded(encode(&QueryMeta {
+            known_leader: true,
+            ..QueryMeta::default()
+        })))
+    }
+}
+
+/// Lists one node with its services and checks. A filter is one on nodes.
+#[derive(Debug)]
+pub struct NodeInfo {
+    name: Option<NodeName>,
+    selection: Selection,
+}
+
+impl Read for NodeInfo {
+    const METHOD: &'static str = "Internal.NodeInfo";
+    const FIELD: &'static str = "Dump";
+    type Request<'a> = NodeRequest<'a>;
+    type Row<'a> = wire::NodeInfo<'a>;
+
+    fn new(request: &NodeRequest<'_>) -> Result<Self, MethodError> {
+        Ok(Self {
+            name: request.node.parse().ok(),
+            selection: Selection::new(&request.options, RowKind::Node)?,
+        })
+    }
+
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        match self.name.clone() {
+            Some(name) => vec![
+                WatchKey::NodeServices(name.clone()),
+                WatchKey::NodeChecks(name),
+            ],
+            None => vec![WatchKey::Nodes],
+        }
+    }
+
+    fn size(&self, _: &State) -> usize {
+        1
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        datacenter: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        let node = self.name.iter().filter_map(|name| state.catalog.node(name));
+        node.filter_map(|entry| dump(entry, &self.selection, datacenter))
+    }
+}
+
+/// Lists all nodes with their services and checks. A filter is one on nodes.
+#[derive(Debug)]
+pub struct NodeDump(Selection);
+
+impl Read for NodeDump {
+    const METHOD: &'static str = "Internal.NodeDump";
+    const FIELD: &'static str = "Dump";
+    type Request<'a> = DatacenterRequest<'a>;
+    type Row<'a> = wire::NodeInfo<'a>;
+
+    fn new(request: &DatacenterRequest<'_>) -> Result<Self, MethodError> {
+        Selection::new(&request.options, RowKind::Node).map(Self)
+    }
+
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        everything()
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        datacenter: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        state
+            .catalog
+            .nodes()
+            .filter_map(|entry| dump(entry, &self.0, datacenter))
+    }
+}
+
+/// Lists the instances of all services, or of the named ones, with their nodes and checks.
+#[derive(Debug)]
+pub struct ServiceDump {
+    /// `None` means all services. A name that no service can have is left out.
+    names: Option<BTreeSet<ServiceName>>,
+    /// Whether only proxies or gateways are asked for, of which there are none.
+    in_mesh: bool,
+    selection: Selection,
+}
+
+impl Read for ServiceDump {
+    const METHOD: &'static str = "Internal.ServiceDump";
+    const FIELD: &'static str = "Nodes";
+    type Request<'a> = ServiceDumpRequest<'a>;
+    type Row<'a> = CheckServiceNode<'a>;
+
+    fn new(request: &ServiceDumpRequest<'_>) -> Result<Self, MethodError> {
+        let mut selection = Selection::new(&request.options, RowKind::Health)?
+            .on_nodes(request.node_meta.as_ref(), &request.source);
+        selection.tags = request
+            .service_tags
+            .iter()
+            .map(ToString::to_string)
+            .collect();
+        selection.health = HealthFilter::numbered(request.health_filter);
+        let names = request
+            .service_names
+            .iter()
+            .filter_map(|it| it.parse().ok());
+        Ok(Self {
+            names: (!request.service_names.is_empty()).then(|| names.collect()),
+            in_mesh: request.use_kind && !request.kind.is_empty(),
+            selection,
+        })
+    }
+
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        everything()
+    }
+
+    fn size(&self, state: &State) -> usize {
+        let catalog = &state.catalog;
+        self.selection.weigh(match &self.names {
+            Some(names) => {
+                let services = names.iter().filter_map(|name| catalog.service(name));
+                services.map(|entry| entry.len()).sum()
+            }
+            None => catalog.instance_count().try_into().unwrap_or(usize::MAX),
+        })
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        datacenter: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        let instances = match &self.names {
+            Some(names) => Either::Left(names.iter().flat_map(|name| instances_of(state, name))),
+            None => Either::Right(all_instances(state)),
+        };
+        let rows = instances.filter(|&(node, instance)| {
+            let row = HealthRow {
+                node,
+                instance,
+                datacenter,
+            };
+            !self.in_mesh && self.selection.takes_row(&row)
+        });
+        rows.map(|(node, instance)| CheckServiceNode::new(node, instance, datacenter))
+            .filter(|row| self.keeps(row))
+    }
+
+    /// Selects by all but the filter. Servers of Consul and of older releases apply only that.
+    fn keeps(&self, row: &CheckServiceNode<'_>) -> bool {
+        let (Some(node), Some(service)) = (&row.node, &row.service) else {
+            return false;
+        };
+        let is_named = |names: &BTreeSet<_>| {
+            let name = service.service.parse::<ServiceName>();
+            name.is_ok_and(|name| names.contains(&name))
+        };
+        let has_tag = |tag: &String| {
+            let mut tags = service.tags.iter().flatten();
+            tags.any(|have| have.eq_ignore_ascii_case(tag))
+        };
+        let has_pair = |(key, value): &(String, String)| {
+            let mut pairs = node.meta.iter().flat_map(|meta| &meta.0);
+            pairs.any(|have| have.0 == *key && have.1 == *value)
+        };
+        self.names.as_ref().is_none_or(is_named)
+            && self.selection.tags.iter().all(has_tag)
+            && self.selection.node_meta.iter().all(has_pair)
+            && self.selection.health.takes(row.status())
+    }
+}
+
+/// Lists all tables of the catalog.
+pub(super) fn everything() -> Vec<WatchKey> {
+    vec![WatchKey::Nodes, WatchKey::Services, WatchKey::Checks]
+}
+
+fn dump<'a>(
+    entry: &'a NodeEntry,
+    selection: &Selection,
+    datacenter: &Datacenter,
+) -> Option<wire::NodeInfo<'a>> {
+    let node = &entry.node;
+    selection
+        .takes_row(&NodeRow { node, datacenter })
+        .then(|| wire::NodeInfo::new(entry))
+}
+
+/// `Internal.KeyringOperation`: has the members of both pools do something with their keys (`list`,
+/// `install`, `use`, `remove`), and gives their answers, of the WAN pool first and of other datacenters last. Only the LAN pool is
+/// asked by a request that another server has passed on, or a list that wants no more. The answer
+/// says of each pool what did not succeed; the request fails only where no member was asked.
+///
+/// A holder of the keys can read all gossip and join it. A server's own `keyring` command does
+/// not come this way, but over the HTTP API, and client agents refuse it.
+///
+/// # Errors
+/// A caller without a verified certificate, an unknown operation, no key, too large a relay factor, or a change of the LAN pool only.
+pub(super) async fn keyring_operation(methods: &Methods, call: Call<'_>) -> CallResult {
+    if !call.verified {
+        return Err(refused(UNVERIFIED));
+    }
+    let request: KeyringRequest<'_> = decode(call)?;
+    let operation = operation(&request)?;
+    if request.local_only && operation != KeyOperation::List {
+        return Err(refused(
+            "argument LocalOnly can only be used for list operations",
+        ));
+    }
+    let context = RequestContext {
+        token: token(call),
+        ..RequestContext::default()
+    };
+    let right = Right {
+        writes: operation != KeyOperation::List,
+        ..Resource::KEYRING.read("")
+    };
+    methods.api.authorize(&context, &[right])?;
+    let lan_only = request.local_only || request.forwarded;
+    let asking = KeyQueryOptions::new(request.relay_factor, lan_only).map_err(refused)?;
+    let (api, membership) = (&methods.api, &methods.membership);
+    let answers = api.ask_keys(&context, membership, &operation, asking).await;
+    Ok(encode(&KeyringReply {
+        responses: answers.iter().map(PoolKeys::response).collect(),
+        meta: QueryMeta::default(),
+    }))
+}
+
+/// What members are to do with their keys.
+fn operation(request: &KeyringRequest<'_>) -> Result<KeyOperation, Fault> {
+    let key = || match request.key.parse::<Key>() {
+        Ok(key) => Ok(key.octets().to_owned()),
+        Err(error) => Err(refused(error)),
+    };
+    match &*request.operation {
+        "list" => Ok(KeyOperation::List),
+        "install" => Ok(KeyOperation::Install(key()?)),
+        "use" => Ok(KeyOperation::Use(key()?)),
+        "remove" => Ok(KeyOperation::Remove(key()?)),
+        other => {
+            let shown: String = other.chars().take(SHOWN_MAX).collect();
+            Err(refused(format!("unknown keyring operation {shown:?}")))
+        }
+    }
+}
+
+fn refused(reason: impl Display) -> Fault {
+    MethodError::invalid(reason).into()
+}
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,310 @@
+//! `KVS`: keys, their values and their locks.
+
+mod key;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use herald_store::kv::{Entries, Entry, LockDelays, Operation, Refusal, Verb};
+use herald_store::{self as store, Scope, State};
+use herald_types::{Datacenter, Index, RequestContext};
+
+use crate::method::{Read, Row, Write};
+use crate::server::Server;
+use crate::wire::{Blob, QueryOptions, Text, encode, record};
+use crate::{Grants, Limits, MethodError, Resource, Right};
+
+/// A lock waits out a lock-delay up to this length. Clients ask for 1 ms where they want none, and
+/// ending a delay takes a round through the log.
+const SHORT_DELAY: Duration = Duration::from_millis(100);
+/// Longest time that a lock waits for that.
+const SHORT_DELAY_WAIT: Duration = Duration::from_secs(1);
+/// Characters of a session's id that are kept: more than any id has.
+const SESSION_CHARACTERS_MAX: usize = 64;
+/// Octets of a value that take as long to encode as one row.
+const ROW_OCTETS: usize = 1_024;
+/// Rows that are counted to tell a small answer from a large one.
+const COUNTED_MAX: usize = 1_000;
+
+record! {
+    /// A key with its value.
+    KeyRecord<'a> {
+        "LockIndex" lock_index: u64,
+        "Key" key: Text<'a>,
+        "Flags" flags: u64,
+        "Value" value: Blob<'a>,
+        "Session" session: Text<'a> => omit_zero,
+        "CreateIndex" create_index: u64,
+        "ModifyIndex" modify_index: u64,
+    }
+}
+
+record! {
+    /// A change of one key or tree.
+    ApplyRequest<'a> {
+        "DirEnt" entry: KeyRecord<'a>,
+        "Op" verb: Text<'a>,
+    }
+}
+
+record! {
+    /// A read of one key, or of the keys with a prefix.
+    KeyRequest<'a> {
+        "Key" key: Text<'a>,
+        flatten { options: QueryOptions<'a> }
+    }
+}
+
+record! {
+    /// A read of the names with a prefix.
+    NamesRequest<'a> {
+        "Prefix" prefix: Text<'a>,
+        // Consul spells it so.
+        "Seperator" separator: Text<'a>,
+        flatten { options: QueryOptions<'a> }
+    }
+}
+
+impl<'a> KeyRecord<'a> {
+    /// Shows a row of the store.
+    pub(super) fn new((key, row): (&'a str, &'a store::Row<Entry>)) -> Self {
+        let entry = &row.value;
+        Self {
+            lock_index: entry.lock_index,
+            key: key.into(),
+            flags: entry.flags,
+            value: Blob((*entry.value).into()),
+            session: entry
+                .session
+                .map(|id| id.to_string().into())
+                .unwrap_or_default(),
+            create_index: entry.create_index.0,
+            modify_index: row.modify_index.0,
+        }
+    }
+
+    /// Validates the operation that `verb` makes of this record.
+    pub(super) fn operation(&self, verb: Verb) -> Result<Operation, MethodError> {
+        if !matches!(verb, Verb::GetTree | Verb::DeleteTree) {
+            key::validate(&self.key).map_err(MethodError::invalid)?;
+        }
+        if matches!(verb, Verb::Lock | Verb::Unlock) && self.session.is_empty() {
+            return Err(MethodError::invalid("missing session"));
+        }
+        let value = verb.sets().then(|| Arc::from(&*self.value.0));
+        Ok(Operation {
+            verb,
+            key: (*self.key).into(),
+            value: value.unwrap_or_default(),
+            flags: self.flags,
+            index: Index(self.modify_index),
+            session: self.session.chars().take(SESSION_CHARACTERS_MAX).collect(),
+        })
+    }
+}
+
+impl Row for KeyRecord<'_> {
+    fn redact(&mut self, grants: &dyn Grants) -> bool {
+        self.key.redact(grants)
+    }
+}
+
+/// The name of a key.
+impl Row for Text<'_> {
+    fn redact(&mut self, grants: &dyn Grants) -> bool {
+        grants.allow(Resource::KEY.read(self))
+    }
+}
+
+/// Changes a key or a tree. The reply says whether a condition held; it is `false` without one.
+#[derive(Debug)]
+pub struct Apply(Operation);
+
+impl Write for Apply {
+    const METHOD: &'static str = "KVS.Apply";
+    type Request<'a> = ApplyRequest<'a>;
+    type Reply = bool;
+
+    fn new(request: ApplyRequest<'_>) -> Result<Self, MethodError> {
+        let Some(verb) = request.verb.parse().ok().filter(|it: &Verb| it.writes()) else {
+            let text = format!("Invalid KVS operation '{}'", request.verb);
+            return Err(MethodError::Invalid(text));
+        };
+        request.entry.operation(verb).map(Self)
+    }
+
+    fn request(&self) -> Vec<u8> {
+        let operation = &self.0;
+        encode(&ApplyRequest {
+            verb: <&str>::from(operation.verb).into(),
+            entry: KeyRecord {
+                key: (*operation.key).into(),
+                flags: operation.flags,
+                value: Blob((*operation.value).into()),
+                session: (*operation.session).into(),
+                modify_index: operation.index.0,
+                ..KeyRecord::default()
+            },
+        })
+    }
+
+    fn rights<'a>(&'a self, _: &'a State) -> Vec<Right<'a>> {
+        vec![Resource::KEY.write(&self.0.key)]
+    }
+
+    async fn run(self, server: &Server, context: &RequestContext) -> Result<bool, MethodError> {
+        let Self(operation) = self;
+        prepare(&operation, server).await?;
+        let has_condition = operation.verb.has_condition();
+        match server.commit(context, vec![operation]).await {
+            Ok(_) => Ok(has_condition),
+            Err(MethodError::Refused(store::Refusal::Key(refusal))) => match refusal {
+                Refusal::InvalidSession(_) => Err(MethodError::Matched(refusal.to_string())),
+                _ => Ok(false),
+            },
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Refuses a value that is too large, and has a lock wait out a short lock-delay.
+pub(super) async fn prepare(operation: &Operation, server: &Server) -> Result<(), MethodError> {
+    validate_size(&operation.key, &operation.value, server.config.limits)?;
+    if operation.verb == Verb::Lock {
+        let (reader, key) = (&server.reader, &operation.key);
+        let mut watcher = reader.watch(&LockDelays::one(key).into());
+        let delay = || reader.state().keys.delays.get(key).map(|row| row.value);
+        // The writer wakes after it has published: the first wake-up may be for the delay's beginning.
+        let ended = async {
+            while delay().is_some_and(|delay| delay <= SHORT_DELAY) {
+                watcher.changed().await;
+            }
+        };
+        drop(tokio::time::timeout(SHORT_DELAY_WAIT, ended).await);
+    }
+    Ok(())
+}
+
+/// Refuses a value beyond the limit. Terraform splits its state at the words `too large`.
+pub fn validate_size(key: &str, value: &[u8], limits: Limits) -> Result<(), MethodError> {
+    let (octets, limit) = (value.len(), limits.value_octets_max);
+    if octets <= limit {
+        return Ok(());
+    }
+    let key = herald_base::document::cut(key);
+    let text = format!("Value for key {key} is too large ({octets} > {limit} bytes)");
+    Err(MethodError::TooLarge(text))
+}
+
+/// Lists one key, if it exists.
+#[derive(Debug)]
+pub struct Get(String);
+
+impl Read for Get {
+    const METHOD: &'static str = "KVS.Get";
+    const FIELD: &'static str = "Entries";
+    type Request<'a> = KeyRequest<'a>;
+    type Row<'a> = KeyRecord<'a>;
+
+    fn new(request: &KeyRequest<'_>) -> Result<Self, MethodError> {
+        key::validate(&request.key).map_err(MethodError::invalid)?;
+        Ok(Self(request.key.to_string()))
+    }
+
+    fn rights(&self) -> Vec<Right<'_>> {
+        vec![Resource::KEY.read(&self.0)]
+    }
+
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        vec![Entries::one(&self.0)]
+    }
+
+    fn size(&self, state: &State) -> usize {
+        state.keys.entries.get(&self.0).map_or(0, weigh)
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        _: &'a Datacenter,
+    ) -> impl Iterator<Item = KeyRecord<'a>> {
+        let row = state.keys.entries.get(&self.0);
+        row.map(|row| KeyRecord::new((&self.0, row))).into_iter()
+    }
+}
+
+/// Lists the keys with a prefix, in the order of their octets.
+#[derive(Debug)]
+pub struct List(String);
+
+impl Read for List {
+    const METHOD: &'static str = "KVS.List";
+    const FIELD: &'static str = "Entries";
+    type Request<'a> = KeyRequest<'a>;
+    type Row<'a> = KeyRecord<'a>;
+
+    fn new(request: &KeyRequest<'_>) -> Result<Self, MethodError> {
+        Ok(Self(request.key.to_string()))
+    }
+
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        vec![Entries::below(&self.0)]
+    }
+
+    fn size(&self, state: &State) -> usize {
+        let rows = state.keys.entries.list(&self.0).take(COUNTED_MAX);
+        rows.map(|(_, row)| weigh(row)).sum()
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        _: &'a Datacenter,
+    ) -> impl Iterator<Item = KeyRecord<'a>> {
+        state.keys.entries.list(&self.0).map(KeyRecord::new)
+    }
+}
+
+/// Lists the names with a prefix, each cut after the first separator that follows the prefix.
+#[derive(Debug)]
+pub struct ListKeys {
+    prefix: String,
+    separator: String,
+}
+
+impl Read for ListKeys {
+    const METHOD: &'static str = "KVS.ListKeys";
+    const FIELD: &'static str = "Keys";
+    type Request<'a> = NamesRequest<'a>;
+    type Row<'a> = Text<'a>;
+
+    fn new(request: &NamesRequest<'_>) -> Result<Self, MethodError> {
+        Ok(Self {
+            prefix: request.prefix.to_string(),
+            separator: request.separator.to_string(),
+        })
+    }
+
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        vec![Entries::below(&self.prefix)]
+    }
+
+    fn size(&self, state: &State) -> usize {
+        let rows = state.keys.entries.list(&self.prefix);
+        rows.take(COUNTED_MAX).count()
+    }
+
+    fn rows<'a>(&'a self, state: &'a State, _: &'a Datacenter) -> impl Iterator<Item = Text<'a>> {
+        let Self { prefix, separator } = self;
+        let names = state.keys.entries.list(prefix).map(move |(name, _)| {
+            let found = name[prefix.len()..].find(separator);
+            let found = found.filter(|_| !separator.is_empty());
+            found.map_or(name, |at| &name[..prefix.len() + at + separator.len()])
+        });
+        itertools::Itertools::dedup(names).map(Text::from)
+    }
+}
+
+fn weigh(row: &store::Row<Entry>) -> usize {
+    1 + row.value.value.len() / ROW_OCTETS
+}

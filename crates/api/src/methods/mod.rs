@@ -1,0 +1,172 @@
+//! The list of methods. Each group has a file; `absent` answers for methods that herald lacks.
+//!
+//! Source: the recorded calls in `tests/vectors/rpc`.
+
+mod absent;
+pub mod catalog;
+pub mod console;
+pub mod coordinate;
+pub(crate) mod failover;
+#[cfg(test)]
+mod fixture;
+pub mod health;
+pub mod internal;
+pub mod kv;
+pub mod query;
+mod redact;
+pub mod register;
+mod secondary;
+mod select;
+pub mod session;
+pub mod status;
+pub mod txn;
+
+use herald_base::metrics::Metrics;
+use herald_base::task::Tasks;
+use herald_gossip::pool::Pool;
+use herald_rpc::{BoxFuture, Call, CallResult, Service};
+use herald_types::NodeName;
+
+use super::Api;
+use super::rpc::{Method, Methods, lookup, read, write};
+use super::wire::{HEARTBEAT, KEYRING_OPERATION};
+
+/// All methods. A new one is a line here.
+const METHODS: &[Method] = &[
+    write::<register::Register>(),
+    write::<register::Deregister>(),
+    lookup::<catalog::ListDatacenters>(),
+    read::<catalog::ListNodes>(),
+    read::<catalog::ListServices>(),
+    read::<catalog::ServiceList>(),
+    read::<catalog::ServiceNodes>(),
+    read::<catalog::NodeServices>(),
+    read::<catalog::NodeServiceList>(),
+    read::<catalog::GatewayServices>(),
+    read::<health::ServiceNodes>(),
+    read::<health::NodeChecks>(),
+    read::<health::ServiceChecks>(),
+    read::<health::ChecksInState>(),
+    write::<coordinate::Update>(),
+    read::<coordinate::ListNodes>(),
+    read::<coordinate::OfNode>(),
+    lookup::<coordinate::ListDatacenters>(),
+    write::<kv::Apply>(),
+    read::<kv::Get>(),
+    read::<kv::List>(),
+    read::<kv::ListKeys>(),
+    write::<session::Apply>(),
+    write::<session::Renew>(),
+    write::<session::TimeLeft>(),
+    read::<session::Get>(),
+    read::<session::List>(),
+    read::<session::OfNode>(),
+    write::<txn::Apply>(),
+    write::<txn::ReadOnly>(),
+    read::<failover::List>(),
+    write::<internal::EventFire>(),
+    read::<internal::NodeInfo>(),
+    read::<internal::NodeDump>(),
+    read::<internal::ServiceDump>(),
+    read::<console::GetOverview>(),
+    read::<console::ListServices>(),
+    read::<console::ListNodes>(),
+    read::<console::ListLocks>(),
+    read::<console::ListChanges>(),
+    write::<query::Apply>(),
+    read::<query::List>(),
+    read::<query::Get>(),
+    read::<query::Explain>(),
+    (query::EXECUTE, |methods, call| {
+        Box::pin(query::serve_execute(methods, call))
+    }),
+    (query::EXECUTE_REMOTE, |methods, call| {
+        Box::pin(query::serve_execute_remote(methods, call))
+    }),
+    lookup::<status::Configuration>(),
+    lookup::<status::Ping>(),
+    lookup::<status::Leader>(),
+    lookup::<status::Peers>(),
+    lookup::<status::Voters>(),
+    lookup::<status::Stats>(),
+    // These give no rows of the state and change none. They ask the authorizer themselves.
+    (HEARTBEAT, |methods, call| {
+        Box::pin(status::heartbeat(methods, call))
+    }),
+    (KEYRING_OPERATION, |methods, call| {
+        Box::pin(internal::keyring_operation(methods, call))
+    }),
+];
+
+/// Starts the background work of the groups on the agent of `node`. A group that has some is a line here.
+pub fn start(api: &Api, node: &NodeName, lan: &Pool, metrics: &Metrics, tasks: &Tasks) {
+    coordinate::start(api, node, lan, metrics, tasks);
+    session::start(api, metrics, tasks);
+}
+
+impl Service for Methods {
+    fn call<'a>(&'a self, call: Call<'a>) -> BoxFuture<'a, CallResult> {
+        match METHODS.iter().find(|(name, _)| *name == call.method) {
+            Some((_, serve)) => serve(self, call),
+            None => Box::pin(async move {
+                let answer = secondary::answer(self, call).await;
+                answer.unwrap_or_else(|| absent::answer(call.method, METHODS))
+            }),
+        }
+    }
+
+    fn snapshot<'a>(&'a self, request: &'a [u8]) -> BoxFuture<'a, Vec<u8>> {
+        Box::pin(async move { absent::snapshot(self, request) })
+    }
+}
+
+/// The decoders of the agent RPC, for `fuzz/`.
+#[cfg(fuzzing)]
+pub mod fuzz {
+    use super::{catalog, coordinate, health, internal, kv, query, register, session, txn};
+    use crate::wire::{Decode as _, Encode as _, answer_field, decode, encode};
+    use crate::{Read, Write};
+    use herald_base::msgpack::Writer;
+
+    /// Each decodes one kind of message and encodes it again; `None` if the message is rejected.
+    pub const CODECS: &[fn(&[u8]) -> Option<Vec<u8>>] = &[
+        write_request::<register::Register>,
+        write_request::<register::Deregister>,
+        write_request::<coordinate::Update>,
+        write_request::<kv::Apply>,
+        write_request::<session::Apply>,
+        write_request::<txn::Apply>,
+        write_request::<query::Apply>,
+        write_request::<internal::EventFire>,
+        read_request::<health::ServiceNodes>,
+        read_request::<kv::ListKeys>,
+        response::<catalog::ServiceNodes>,
+        response::<health::ServiceNodes>,
+        response::<kv::List>,
+        response::<session::List>,
+        response::<query::List>,
+    ];
+
+    fn write_request<M: Write>(bytes: &[u8]) -> Option<Vec<u8>> {
+        Some(M::new(decode(bytes).ok()?).ok()?.request())
+    }
+
+    fn read_request<M: Read>(bytes: &[u8]) -> Option<Vec<u8>> {
+        let request = decode(bytes).ok()?;
+        M::new(&request).ok().map(|_| encode(&request))
+    }
+
+    fn response<M: Read>(bytes: &[u8]) -> Option<Vec<u8>> {
+        let rows = Vec::<M::Row<'_>>::read(&mut answer_field(bytes, M::FIELD).ok()?).ok()?;
+        // A client agent passes the rows on as JSON.
+        drop(serde_json::to_vec(&rows));
+        let mut out = Vec::new();
+        let mut writer = Writer::old(&mut out);
+        writer.map(1);
+        rows.write(writer.key(M::FIELD));
+        Some(out)
+    }
+}
+
+#[cfg(test)]
+mod tests;

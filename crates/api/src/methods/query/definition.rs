@@ -1,0 +1,279 @@
+//! The definition of a prepared query: its fields on the wire and in a body, and what makes it valid.
+
+use std::time::Duration;
+
+use herald_base::document::{Fields, from_field};
+use herald_store::query::{NAME_OCTETS_MAX, Query, QueryRow, Refusal};
+use herald_types::Meta;
+use herald_types::duration::{self, Span};
+
+use crate::method::Row;
+use crate::wire::{Map, Text, decode, encode, parse_filled, record};
+use crate::{Grants, MethodError, Resource};
+
+/// Largest definition, in octets of msgpack. Every server holds all of them in memory.
+const OCTETS_MAX: usize = 8 * 1024;
+/// Largest definition of another datacenter. A template grows when it is filled in.
+const REMOTE_OCTETS_MAX: usize = 8 * OCTETS_MAX;
+/// Stands for a token that the caller may not see.
+const HIDDEN: &str = "<hidden>";
+
+record! {
+    /// A stored question for the instances of a service.
+    PreparedQuery<'a> {
+        "ID" id: Text<'a>,
+        "Name" name: Text<'a>,
+        "Session" session: Text<'a>,
+        "Token" token: Text<'a>,
+        "Template" template: QueryTemplate<'a>,
+        "Service" service: ServiceQuery<'a>,
+        "DNS" dns: QueryDns<'a>,
+        "CreateIndex" create_index: u64,
+        "ModifyIndex" modify_index: u64,
+    }
+}
+
+record! {
+    /// Makes a query a template, if it has a type.
+    QueryTemplate<'a> {
+        "Type" kind: Text<'a>,
+        "Regexp" regexp: Text<'a>,
+        "RemoveEmptyTags" remove_empty_tags: bool,
+    }
+}
+
+record! {
+    /// The conditions that instances must meet, and their order.
+    ServiceQuery<'a> {
+        "Service" service: Text<'a>,
+        "SamenessGroup" sameness_group: Text<'a> [later],
+        "Failover" failover: QueryFailover<'a>,
+        "OnlyPassing" only_passing: bool,
+        "IgnoreCheckIDs" ignored_checks: Option<Vec<Text<'a>>>,
+        "Near" near: Text<'a>,
+        "Tags" tags: Option<Vec<Text<'a>>>,
+        "NodeMeta" node_meta: Option<Map<'a, Text<'a>>>,
+        "ServiceMeta" service_meta: Option<Map<'a, Text<'a>>>,
+        "Connect" connect: bool,
+        "Peer" peer: Text<'a> [later],
+    }
+}
+
+record! {
+    /// The places to ask when no local instance is left.
+    QueryFailover<'a> {
+        "NearestN" nearest: i64,
+        "Datacenters" datacenters: Option<Vec<Text<'a>>>,
+        "Targets" targets: Option<Vec<FailoverTarget<'a>>> [later],
+    }
+}
+
+record! {
+    /// A peered cluster or a datacenter.
+    FailoverTarget<'a> {
+        "Peer" peer: Text<'a>,
+        "Datacenter" datacenter: Text<'a>,
+    }
+}
+
+record! {
+    /// The settings of a query for DNS.
+    QueryDns<'a> {
+        "TTL" ttl: Text<'a>,
+    }
+}
+
+impl<'a> PreparedQuery<'a> {
+    /// Reads a definition from the table.
+    pub(super) fn of(row: &'a QueryRow) -> Self {
+        let (query, create_index) = &row.value;
+        Self {
+            create_index: create_index.0,
+            modify_index: row.modify_index.0,
+            ..Self::of_query(query)
+        }
+    }
+
+    /// Reads a definition without its indexes.
+    pub(super) fn of_query(query: &'a Query) -> Self {
+        Self {
+            id: (&*query.id).into(),
+            // Only `into_query` writes these octets, and checksums guard them.
+            ..decode(&query.definition).unwrap_or_default()
+        }
+    }
+
+    /// Reads the body of `/v1/query`.
+    pub fn from_fields(fields: &mut Fields<'_>) -> Self {
+        fields.skip(&["CreateIndex", "ModifyIndex"]);
+        Self {
+            id: fields.get("ID"),
+            name: fields.get("Name"),
+            session: fields.get("Session"),
+            token: fields.get("Token"),
+            template: fields.get("Template"),
+            service: fields.get("Service"),
+            dns: fields.get("DNS"),
+            ..Self::default()
+        }
+    }
+
+    /// Validates all but the template, and gives the form that the table keeps.
+    pub(super) fn into_query(mut self) -> Result<Query, MethodError> {
+        let invalid = |reason| MethodError::Invalid(format!("Invalid prepared query: {reason}"));
+        let id = std::mem::take(&mut self.id).to_ascii_lowercase();
+        (self.create_index, self.modify_index) = (0, 0);
+        let definition = encode(&self);
+        self.validate(definition.len()).map_err(invalid)?;
+        let session = parse_filled(&self.session)
+            .map_err(|_| MethodError::invalid(Refusal::Session(self.session.to_string())))?;
+        Ok(Query {
+            id: id.into(),
+            is_template: self.is_template(),
+            name: self.name.into(),
+            session,
+            definition: definition.into(),
+            creator: "".into(),
+        })
+    }
+
+    /// Refuses a definition that another datacenter has sent, if it is far larger than a stored one.
+    pub(super) fn validate_size(&self) -> Result<(), MethodError> {
+        match encode(self).len() {
+            octets if octets > REMOTE_OCTETS_MAX => Err(MethodError::Invalid(format!(
+                "Invalid prepared query: it has {octets} octets, at most {REMOTE_OCTETS_MAX} are allowed"
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn is_template(&self) -> bool {
+        !self.template.kind.is_empty()
+    }
+
+    fn validate(&self, octets: usize) -> Result<(), String> {
+        for (what, octets, limit) in [
+            ("Name", self.name.len(), NAME_OCTETS_MAX),
+            ("the definition", octets, OCTETS_MAX),
+        ] {
+            if octets > limit {
+                return Err(format!(
+                    "{what} has {octets} octets, at most {limit} are allowed"
+                ));
+            }
+        }
+        if self.name.is_empty() && self.session.is_empty() && !self.is_template() {
+            return Err("Must be bound to a session".to_owned());
+        }
+        if self.token == HIDDEN {
+            return Err(format!(
+                "Bad Token '{HIDDEN}': it only stands for a token that was not shown"
+            ));
+        }
+        self.service.validate()?;
+        self.dns.ttl().map(drop)
+    }
+}
+
+impl ServiceQuery<'_> {
+    fn validate(&self) -> Result<(), String> {
+        let failover = &self.failover;
+        let has_targets = failover.targets.iter().flatten().count() > 0;
+        let has_others = failover.nearest != 0 || failover.datacenters.iter().flatten().count() > 0;
+        if self.service.is_empty() {
+            return Err("Must provide a Service name to query".to_owned());
+        }
+        if !self.sameness_group.is_empty() {
+            return Err("sameness-groups are an enterprise-only feature".to_owned());
+        }
+        if failover.nearest < 0 {
+            return Err(format!("Bad NearestN '{}', must be >= 0", failover.nearest));
+        }
+        if has_targets && has_others {
+            return Err("Targets cannot be populated with NearestN or Datacenters".to_owned());
+        }
+        // Users may not set keys with this prefix, but agents do, so queries may ask for them.
+        let pairs = self.node_meta.iter().flat_map(|map| &map.0);
+        let pairs = pairs.filter(|(key, _)| !key.starts_with("consul-"));
+        let meta = Meta::validated(pairs.map(|(key, value)| (key.to_string(), value.to_string())));
+        meta.map(drop).map_err(|error| error.to_string())
+    }
+}
+
+impl<'a> QueryFailover<'a> {
+    /// Whether there is any place to ask.
+    pub(super) fn names_places(&self) -> bool {
+        self.nearest > 0 || self.targets().next().is_some()
+    }
+
+    /// Lists the named places in the order in which they are asked, whichever field names them.
+    pub(super) fn targets(&self) -> impl Iterator<Item = FailoverTarget<'a>> {
+        let datacenters = self
+            .datacenters
+            .iter()
+            .flatten()
+            .map(|name| FailoverTarget {
+                datacenter: name.clone(),
+                ..FailoverTarget::default()
+            });
+        datacenters.chain(self.targets.iter().flatten().cloned())
+    }
+}
+
+impl QueryDns<'_> {
+    /// Gives the TTL, if the query has one.
+    pub(super) fn ttl(&self) -> Result<Option<Duration>, String> {
+        match &*self.ttl {
+            "" => Ok(None),
+            text => match duration::parse(text) {
+                Ok(Span::Forward(ttl)) => Ok(Some(ttl)),
+                Ok(Span::Backward(_)) => Err(format!("DNS TTL '{text}', must be >=0")),
+                Err(error) => Err(format!("Bad DNS TTL '{text}': {error}")),
+            },
+        }
+    }
+}
+
+/// Hides the token. The methods decide who sees a query: that depends on how it is asked for.
+impl Row for PreparedQuery<'_> {
+    fn redact(&mut self, grants: &dyn Grants) -> bool {
+        if !self.token.is_empty() && !grants.allow(Resource::QUERY.write(&self.name)) {
+            self.token = HIDDEN.into();
+        }
+        true
+    }
+}
+
+from_field! {
+    QueryTemplate<'_> => |field| field.object(|fields| Self {
+        kind: fields.get("Type"),
+        regexp: fields.get("Regexp"),
+        remove_empty_tags: fields.get("RemoveEmptyTags"),
+    }),
+    ServiceQuery<'_> => |field| field.object(|fields| {
+        fields.skip(&["Namespace", "Partition"]);
+        Self {
+            service: fields.get("Service"),
+            sameness_group: fields.get("SamenessGroup"),
+            failover: fields.get("Failover"),
+            only_passing: fields.get("OnlyPassing"),
+            ignored_checks: fields.get("IgnoreCheckIDs"),
+            near: fields.get("Near"),
+            tags: fields.get("Tags"),
+            node_meta: fields.get("NodeMeta"),
+            service_meta: fields.get("ServiceMeta"),
+            connect: fields.get("Connect"),
+            peer: fields.get("Peer"),
+        }
+    }),
+    QueryFailover<'_> => |field| field.object(|fields| Self {
+        nearest: fields.get("NearestN"),
+        datacenters: fields.get("Datacenters"),
+        targets: fields.get("Targets"),
+    }),
+    FailoverTarget<'_> => |field| field.object(|fields| {
+        fields.skip(&["Namespace", "Partition"]);
+        Self { peer: fields.get("Peer"), datacenter: fields.get("Datacenter") }
+    }),
+    QueryDns<'_> => |field| field.object(|fields| Self { ttl: fields.get("TTL") }),
+}

@@ -1,0 +1,386 @@
+//! Runs a prepared query: the one selection of its instances, for HTTP, the agent RPC and DNS.
+//!
+//! This is no `Read`: it never waits for a change, and the query's own token may replace the caller's.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use rand::seq::SliceRandom as _;
+
+use herald_rpc::{Call, CallResult};
+use herald_store::State;
+use herald_store::catalog::index::InstanceView;
+use herald_store::catalog::state::AddressOwner;
+use herald_store::catalog::{Instance, NodeEntry};
+use herald_store::query::QueryRow;
+use herald_types::{Datacenter, NodeName, RequestContext, ServiceName, Status};
+
+use super::definition::{PreparedQuery, ServiceQuery};
+use super::failover;
+use super::run::{ExecuteRequest, QueryResult, RemoteRequest};
+use super::template::{self, Patterns};
+use crate::call::Route;
+use crate::error::QueryMiss;
+use crate::rpc::{self, Methods};
+use crate::selection::{HealthFilter, Selection, instances_of};
+use crate::turns::{ROW_OCTETS, Turns};
+use crate::wire::{
+    CheckServiceNode, QueryMeta, QuerySource, decode, decode_answer, encode, with_header,
+};
+use crate::{Api, Grants, MethodError, ReadMeta, Resource};
+
+/// Name of the method on the agent RPC.
+pub(crate) const EXECUTE: &str = "PreparedQuery.Execute";
+
+/// The result of a query, as DNS needs it.
+#[derive(Clone, Debug)]
+pub struct QueryInstances {
+    /// The service; `None` if the query names one that cannot exist.
+    pub service: Option<ServiceName>,
+    /// The datacenter that has the instances.
+    pub datacenter: Option<Datacenter>,
+    /// The query's own TTL.
+    pub ttl: Option<Duration>,
+    /// The instances in the query's order, without those that no record can carry.
+    pub views: Vec<Arc<InstanceView>>,
+}
+
+impl QueryInstances {
+    /// Takes the instances of a result, with their WAN addresses if it `translates`.
+    pub fn new(result: QueryResult<'_>, translates: bool) -> Self {
+        let view = |row: CheckServiceNode<'_>| {
+            let mut checks = row.checks.iter().flatten();
+            let warns = checks.any(|check| check.status != Status::Passing.as_str());
+            let (mut node, mut service) = (
+                row.node?.into_model().ok()?,
+                row.service?.into_model().ok()?,
+            );
+            if translates {
+                node.translate();
+                service.translate();
+            }
+            InstanceView::selected(&node, &service, warns).ok()
+        };
+        Self {
+            service: result.service.parse().ok(),
+            datacenter: result.datacenter.parse().ok(),
+            ttl: result.dns.ttl().unwrap_or_default(),
+            views: result.nodes.into_iter().filter_map(view).collect(),
+        }
+    }
+}
+
+impl Api {
+    /// Runs a query, and hands its result to `encoder`. A large one waits for one of the `turns`.
+    pub async fn execute<T: Send + 'static>(
+        &self,
+        context: &RequestContext,
+        request: &ExecuteRequest<'_>,
+        turns: &Turns,
+        encoder: impl FnOnce(QueryResult<'_>, ReadMeta) -> T + Send + 'static,
+    ) -> Result<T, MethodError> {
+        let context = &RequestContext {
+            index: None,
+            ..context.clone()
+        };
+        let Ok(Route::Here(server)) = self.route(context) else {
+            let (response, meta) =
+                Box::pin(self.forward_execute(context, &encode(request))).await?;
+            return encode_forwarded(response, meta, turns, encoder).await;
+        };
+        let (state, meta) = server.long_poll(context, &[]).await?;
+        let query = resolve(&state, &request.name, &server.unreplicated::<Patterns>());
+        // Rights come first: an unknown token must not learn which queries exist.
+        let grants = self.grants_of_query(context, query.as_ref().ok())?;
+        let query = query?;
+        let fails_over = query.service.failover.names_places();
+        let execution = Execution::new(&state, &query, request, self.datacenter(), grants);
+        let work = move |result: QueryResult<'_>| {
+            if fails_over && result.nodes.is_empty() {
+                return Err(encoder);
+            }
+            Ok(encoder(result, meta))
+        };
+        match execution.run(turns, work).await? {
+            Ok(answer) => Ok(answer),
+            Err(encoder) => {
+                let remote = RemoteRequest::new(query, request);
+                let octets = Box::pin(failover::ask_others(server, context, &remote, meta)).await?;
+                let meta = decode::<QueryMeta<'_>>(&octets)?.into();
+                encode_forwarded(octets.into(), meta, turns, encoder).await
+            }
+        }
+    }
+
+    /// Has a server run a query, unless the caller accepts the cached result.
+    async fn forward_execute(
+        &self,
+        context: &RequestContext,
+        request: &[u8],
+    ) -> Result<(Bytes, ReadMeta), MethodError> {
+        let policy = context.cache.unwrap_or_default();
+        let mut cached = self
+            .caches
+            .read(&self.config, context, EXECUTE, request, true)
+            .await?;
+        let age = cached.as_ref().and_then(|(_, meta)| meta.cache_age);
+        let is_expired = age.zip(policy.max_age).is_some_and(|(age, max)| age >= max);
+        if let Some(fresh) = cached.take_if(|_| !is_expired) {
+            return Ok(fresh);
+        }
+        let answer = match self.route(context) {
+            Ok(Route::Forward(remote)) => remote.read(context, EXECUTE, request).await,
+            Ok(Route::Here(_)) => unreachable!("a server runs its own datacenter's queries"),
+            Err(error) => Err(error),
+        };
+        match answer {
+            Ok(response) => {
+                let meta = decode::<QueryMeta<'_>>(&response)?.into();
+                Ok((response.into(), meta))
+            }
+            Err(error) => cached
+                .filter(|_| age < Some(policy.stale_if_error))
+                .ok_or(error),
+        }
+    }
+
+    /// Gives the rights of the query's own token if it has one, else those of the caller.
+    fn grants_of_query(
+        &self,
+        context: &RequestContext,
+        query: Option<&PreparedQuery<'_>>,
+    ) -> Result<Arc<dyn Grants>, MethodError> {
+        let mut reader = context.clone();
+        if let Some(query) = query.filter(|query| !query.token.is_empty()) {
+            reader.token = Some((&*query.token).into());
+        }
+        self.authorize(&reader, &[])
+    }
+}
+
+/// Hands a result that came as octets to `encoder`.
+async fn encode_forwarded<T: Send + 'static>(
+    octets: Bytes,
+    meta: ReadMeta,
+    turns: &Turns,
+    encoder: impl FnOnce(QueryResult<'_>, ReadMeta) -> T + Send + 'static,
+) -> Result<T, MethodError> {
+    let rows = octets.len() / ROW_OCTETS;
+    let _reservation = turns.reserve(octets.len())?;
+    let work = move || Ok(encoder(decode_answer(&octets)?, meta));
+    turns.run_for(rows, work).await?
+}
+
+fn encode_result(result: &QueryResult<'_>, meta: ReadMeta) -> Result<Vec<u8>, MethodError> {
+    Ok(with_header(&encode(result), &QueryMeta::from(meta))?)
+}
+
+/// Serves `PreparedQuery.Execute`.
+pub(crate) async fn serve_execute(methods: &Methods, call: Call<'_>) -> CallResult {
+    let (request, context) = (rpc::decode(call)?, methods.context(call)?);
+    let encoder = |result: QueryResult<'_>, meta| encode_result(&result, meta);
+    Ok(methods
+        .api
+        .execute(&context, &request, &methods.turns, encoder)
+        .await??)
+}
+
+/// Serves `PreparedQuery.ExecuteRemote`: runs the query of another datacenter, without its failover.
+pub(crate) async fn serve_execute_remote(methods: &Methods, call: Call<'_>) -> CallResult {
+    let (request, mut context): (RemoteRequest<'_>, _) =
+        (rpc::decode(call)?, methods.context(call)?);
+    let api = &methods.api;
+    api.require_local(&context)?;
+    let grants = api.grants_of_query(&context, Some(&request.query))?;
+    request.query.validate_size()?;
+    context.index = None;
+    let (state, meta) = api
+        .server()?
+        .long_poll(&context, &[])
+        .await
+        .map_err(MethodError::from)?;
+    let asked = ExecuteRequest {
+        limit: request.limit,
+        connect: request.connect,
+        source: request.source,
+        ..ExecuteRequest::default()
+    };
+    let execution = Execution::new(&state, &request.query, &asked, api.datacenter(), grants);
+    Ok(execution
+        .run(&methods.turns, move |result| encode_result(&result, meta))
+        .await??)
+}
+
+/// Finds a query by its id, else by its name.
+pub(super) fn find<'a>(state: &'a State, name: &str) -> Result<&'a QueryRow, QueryMiss> {
+    match state.queries.find(name) {
+        Some(row) if row.value.0.is_template => Err(QueryMiss::TemplateById),
+        // The empty name would find the template that catches all.
+        None if name.is_empty() => Err(QueryMiss::NotFound),
+        found => found
+            .or_else(|| state.queries.named(name))
+            .ok_or(QueryMiss::NotFound),
+    }
+}
+
+/// Gives the definition that a name or id stands for, with its template filled in.
+pub(super) fn resolve<'a>(
+    state: &'a State,
+    name: &str,
+    patterns: &Patterns,
+) -> Result<PreparedQuery<'a>, MethodError> {
+    let mut query = PreparedQuery::of(find(state, name)?);
+    if query.is_template() {
+        template::fill(&mut query, name, patterns).map_err(MethodError::invalid)?;
+    }
+    Ok(query)
+}
+
+/// One run of a query in this datacenter.
+struct Execution {
+    state: Arc<State>,
+    /// The definition as octets: the work may go to another thread.
+    definition: Vec<u8>,
+    /// Instances of the service.
+    rows: usize,
+    near: Option<NodeName>,
+    limit: Option<usize>,
+    /// Whether proxies of a mesh are asked for, of which there are none.
+    in_mesh: bool,
+    datacenter: Datacenter,
+    grants: Arc<dyn Grants>,
+}
+
+impl Execution {
+    fn new(
+        state: &Arc<State>,
+        query: &PreparedQuery<'_>,
+        request: &ExecuteRequest<'_>,
+        datacenter: &Datacenter,
+        grants: Arc<dyn Grants>,
+    ) -> Self {
+        let service = query.service.service.parse().ok();
+        let entry = service.and_then(|name| state.catalog.service(&name));
+        Self {
+            state: Arc::clone(state),
+            definition: encode(query),
+            rows: entry.map_or(0, |entry| entry.len()),
+            near: near(state, &query.service, request),
+            limit: request.limit.try_into().ok().filter(|limit| *limit > 0),
+            in_mesh: request.connect,
+            datacenter: datacenter.clone(),
+            grants,
+        }
+    }
+
+    /// Hands the result to `work`. A large one waits for one of the `turns`.
+    async fn run<T: Send + 'static>(
+        self,
+        turns: &Turns,
+        work: impl FnOnce(QueryResult<'_>) -> T + Send + 'static,
+    ) -> Result<T, MethodError> {
+        let rows = self.rows;
+        let work = move || {
+            let query: PreparedQuery<'_> = decode(&self.definition)?;
+            let instances = self.select(&self.state, &query.service).into_iter();
+            let row = |(node, instance)| CheckServiceNode::new(node, instance, &self.datacenter);
+            Ok(work(QueryResult {
+                nodes: instances.map(row).collect(),
+                ..QueryResult::empty(&query, &self.datacenter)
+            }))
+        };
+        turns.run_for(rows, work).await?
+    }
+
+    /// Selects the instances, and puts them in order.
+    fn select<'a>(
+        &self,
+        state: &'a State,
+        query: &ServiceQuery<'_>,
+    ) -> Vec<(&'a NodeEntry, &'a Instance)> {
+        let is_here = !(self.in_mesh || query.connect) && query.peer.is_empty();
+        let name = query
+            .service
+            .parse::<ServiceName>()
+            .ok()
+            .filter(|_| is_here);
+        let mut selection =
+            Selection::default().on_nodes(query.node_meta.as_ref(), &QuerySource::default());
+        selection.near.clone_from(&self.near);
+        let instances = name.iter().flat_map(|name| instances_of(state, name));
+        let mut instances: Vec<_> = instances
+            .filter(|(node, instance)| {
+                selection.takes_node(&node.node)
+                    && takes(query, node, instance)
+                    && self
+                        .grants
+                        .allow(Resource::NODE.read(node.node.name.as_str()))
+                    && self
+                        .grants
+                        .allow(Resource::SERVICE.read(instance.service.name.as_str()))
+            })
+            .collect();
+        if instances.iter().any(|(node, _)| !node.doubted) {
+            instances.retain(|(node, _)| !node.doubted);
+        }
+        // The sorts are stable: instances at the same distance stay shuffled.
+        instances.shuffle(&mut rand::rng());
+        let mut instances: Vec<_> = selection
+            .in_order(state, instances.into_iter(), |(node, _)| node)
+            .collect();
+        // A node is nearest to itself, also before its place in the network is known.
+        instances.sort_by_key(|(node, _)| self.near.as_ref() != Some(&node.node.name));
+        instances.truncate(self.limit.unwrap_or(usize::MAX));
+        instances
+    }
+}
+
+/// Whether an instance has the health, the metadata and the tags that a query asks for.
+fn takes(query: &ServiceQuery<'_>, node: &NodeEntry, instance: &Instance) -> bool {
+    let health = if query.only_passing {
+        HealthFilter::Passing
+    } else {
+        HealthFilter::NotCritical
+    };
+    let is_ignored = |id: &str| {
+        query
+            .ignored_checks
+            .iter()
+            .flatten()
+            .any(|it| it.eq_ignore_ascii_case(id))
+    };
+    let mut checks = node
+        .node_checks()
+        .chain(&instance.checks)
+        .map(|entry| &entry.check);
+    let mut pairs = query.service_meta.iter().flat_map(|map| &map.0);
+    let service = &instance.service;
+    checks.all(|check| health.takes(check.status) || is_ignored(check.id.as_str()))
+        && pairs.all(|(key, value)| service.meta.get(key) == Some(value))
+        && query
+            .tags
+            .iter()
+            .flatten()
+            .all(|tag| match tag.strip_prefix('!') {
+                Some(unwanted) => !service.has_tag(unwanted),
+                None => service.has_tag(tag),
+            })
+}
+
+/// Finds the node from which distances count. The request goes before the definition.
+fn near(state: &State, query: &ServiceQuery<'_>, request: &ExecuteRequest<'_>) -> Option<NodeName> {
+    let asked = &request.source.node;
+    match if asked.is_empty() {
+        &*query.near
+    } else {
+        asked
+    } {
+        "_agent" => request.agent.node.parse().ok(),
+        "_ip" => match state.catalog.owner_of(request.source.ip.parse().ok()?)? {
+            AddressOwner::Node(node) => Some(node),
+            AddressOwner::Service(_) => None,
+        },
+        node => node.parse().ok(),
+    }
+}

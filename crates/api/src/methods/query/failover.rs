@@ -1,0 +1,125 @@
+//! Runs a prepared query in other datacenters, one after the other, when no local instance is left.
+
+use std::time::Duration;
+
+use itertools::Itertools as _;
+
+use herald_types::{Datacenter, RequestContext};
+
+use super::definition::{FailoverTarget, QueryFailover};
+use super::run::{QueryResult, RemoteRequest};
+use crate::server::Server;
+use crate::wire::{DecodeError, QueryMeta, Text, answer_field, encode, record, with_header};
+use crate::{MethodError, ReadMeta, RemoteError};
+
+/// Name of the method on the agent RPC.
+pub(crate) const EXECUTE_REMOTE: &str = "PreparedQuery.ExecuteRemote";
+/// Longest wait for one datacenter.
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+record! {
+    /// Tells how many places were asked.
+    Attempts {
+        "Failovers" count: u64,
+    }
+}
+
+/// A place that a query fails over to.
+#[derive(Clone, PartialEq, Eq, Hash)]
+enum Place<'a> {
+    Datacenter(Datacenter),
+    /// A peered cluster. herald has none, so it counts as asked and has nothing.
+    Peer(Text<'a>),
+}
+
+/// Gives the encoded result of the first datacenter that has instances, or else an empty one.
+pub(super) async fn ask_others(
+    server: &Server,
+    context: &RequestContext,
+    request: &RemoteRequest<'_>,
+    meta: ReadMeta,
+) -> Result<Vec<u8>, MethodError> {
+    let mut empty = QueryResult::empty(&request.query, &server.config.datacenter);
+    let others = server.datacenters().split_off(1);
+    for place in places(&request.query.service.failover, &others) {
+        empty.failovers += 1;
+        let datacenter = match place {
+            Place::Datacenter(datacenter) => datacenter,
+            Place::Peer(peer) => {
+                (empty.datacenter, empty.peer) = (Text::default(), peer);
+                continue;
+            }
+        };
+        match ask(server, context, &datacenter, request).await {
+            Ok(Some(octets)) => {
+                return Ok(with_header(
+                    &octets,
+                    &Attempts {
+                        count: empty.failovers,
+                    },
+                )?);
+            }
+            Ok(None) => {
+                (empty.datacenter, empty.peer) = (datacenter.to_string().into(), Text::default());
+            }
+            Err(error) => tracing::debug!("a prepared query passes over {datacenter}: {error}"),
+        }
+    }
+    Ok(with_header(&encode(&empty), &QueryMeta::from(meta))?)
+}
+
+/// Lists the nearest datacenters and then the named places, each once, without unknown datacenters.
+fn places<'a>(failover: &QueryFailover<'a>, others: &[Datacenter]) -> Vec<Place<'a>> {
+    let nearest = others.iter().take(failover.nearest.try_into().unwrap_or(0));
+    let named = failover
+        .targets()
+        .filter_map(|FailoverTarget { peer, datacenter }| {
+            if !peer.is_empty() {
+                return Some(Place::Peer(peer));
+            }
+            datacenter
+                .parse()
+                .ok()
+                .filter(|it| others.contains(it))
+                .map(Place::Datacenter)
+        });
+    nearest
+        .cloned()
+        .map(Place::Datacenter)
+        .chain(named)
+        .unique()
+        .collect()
+}
+
+/// Gives the encoded result of one datacenter; `None` if it has no instances.
+async fn ask(
+    server: &Server,
+    context: &RequestContext,
+    datacenter: &Datacenter,
+    request: &RemoteRequest<'_>,
+) -> Result<Option<Vec<u8>>, MethodError> {
+    if server
+        .across
+        .as_ref()
+        .is_some_and(|wan| wan.is_unreachable(datacenter, context.consistency))
+    {
+        return Err(RemoteError::Unavailable("it is known to be unreachable".to_owned()).into());
+    }
+    let context = RequestContext {
+        datacenter: Some(datacenter.clone()),
+        deadline: Some(TIMEOUT),
+        ..context.clone()
+    };
+    let remote = server.remote(datacenter)?;
+    let answer = remote
+        .read(&context, EXECUTE_REMOTE, &encode(request))
+        .await;
+    if answer.as_ref().is_err_and(|error| !error.is_refusal()) {
+        remote.servers.note_failure(context.consistency);
+    }
+    let octets = answer?;
+    let rows = answer_field(&octets, "Nodes")?
+        .array()
+        .map_err(DecodeError::from)?;
+    Ok((rows > 0).then_some(octets))
+}

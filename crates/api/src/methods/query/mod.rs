@@ -1,0 +1,304 @@
+//! `PreparedQuery`: stored questions for instances, which clients ask by name or id.
+//!
+//! `definition` has their fields, `template` fills in a name, and `execute` selects the instances;
+//! `failover` asks other datacenters for them. `run` has the requests and the result of a run.
+
+mod definition;
+mod execute;
+mod failover;
+mod run;
+mod template;
+
+use std::sync::Arc;
+
+pub use self::definition::PreparedQuery;
+pub use self::execute::QueryInstances;
+pub(super) use self::execute::{EXECUTE, serve_execute, serve_execute_remote};
+pub(super) use self::failover::EXECUTE_REMOTE;
+pub use self::run::ExecuteRequest;
+use self::template::Patterns;
+use crate::error::QueryMiss;
+use crate::method::{Read, Write};
+use crate::server::Server;
+use crate::wire::{DatacenterRequest, QueryOptions, Text, encode, record};
+use crate::{Denial, Grants, MethodError, Resource, Right};
+use herald_store::query::{COUNT_MAX, Operation, Queries, Query, QueryRow, Refusal};
+use herald_store::{self as store, Scope, State};
+use herald_types::{Datacenter, RequestContext};
+
+record! {
+    /// Creates, updates or deletes a query.
+    ApplyRequest<'a> {
+        "Op" verb: Text<'a>,
+        "Query" query: PreparedQuery<'a>,
+    }
+}
+
+record! {
+    /// A read of one query by its id.
+    QueryIdRequest<'a> {
+        "QueryID" id: Text<'a>,
+        flatten { options: QueryOptions<'a> }
+    }
+}
+
+/// Changes one query, and gives its id.
+#[derive(Debug)]
+pub struct Apply(Operation);
+
+impl Apply {
+    /// Validates a new query, which has no id.
+    pub fn create(query: PreparedQuery<'_>) -> Result<Self, MethodError> {
+        if !query.id.is_empty() {
+            return Err(MethodError::invalid(
+                "ID must be empty when creating a new prepared query",
+            ));
+        }
+        Ok(Self(Operation::Create(validated(query)?, COUNT_MAX)))
+    }
+
+    /// Validates a query that replaces the one with its id.
+    pub fn update(query: PreparedQuery<'_>) -> Result<Self, MethodError> {
+        Ok(Self(Operation::Update(validated(query)?)))
+    }
+
+    /// Deletes a query.
+    pub fn delete(id: &str) -> Self {
+        Self(Operation::Delete(id.to_ascii_lowercase().into()))
+    }
+
+    fn id(&self) -> &str {
+        match &self.0 {
+            Operation::Create(query, _) | Operation::Update(query) => &query.id,
+            Operation::Delete(id) => id,
+        }
+    }
+
+    fn new_query(&self) -> Option<&Query> {
+        match &self.0 {
+            Operation::Create(query, _) | Operation::Update(query) => Some(query),
+            Operation::Delete(_) => None,
+        }
+    }
+}
+
+impl Write for Apply {
+    const METHOD: &'static str = "PreparedQuery.Apply";
+    type Request<'a> = ApplyRequest<'a>;
+    type Reply = String;
+
+    fn new(request: ApplyRequest<'_>) -> Result<Self, MethodError> {
+        match &*request.verb {
+            "create" => Self::create(request.query),
+            "update" => Self::update(request.query),
+            "delete" => Ok(Self::delete(&request.query.id)),
+            verb => Err(MethodError::Invalid(format!(
+                "Unknown prepared query operation: {verb}"
+            ))),
+        }
+    }
+
+    fn request(&self) -> Vec<u8> {
+        let verb = match self.0 {
+            Operation::Create(..) => "create",
+            Operation::Update(_) => "update",
+            Operation::Delete(_) => "delete",
+        };
+        let mut query = self
+            .new_query()
+            .map(PreparedQuery::of_query)
+            .unwrap_or_default();
+        query.id = self.id().into();
+        encode(&ApplyRequest {
+            verb: verb.into(),
+            query,
+        })
+    }
+
+    /// Asks for the old and the new name. A query without a name belongs to the node of its session.
+    fn rights<'a>(&'a self, state: &'a State) -> Vec<Right<'a>> {
+        let old = state.queries.find(self.id()).map(|row| &row.value.0);
+        let right = |query: &'a Query| match query.session.and_then(|id| state.sessions.find(id)) {
+            Some(session) if !query.is_named() => {
+                Resource::SESSION.write(session.value.node.as_str())
+            }
+            _ => Resource::QUERY.write(&query.name),
+        };
+        let mut rights: Vec<_> = old.into_iter().chain(self.new_query()).map(right).collect();
+        if old.is_none() && !matches!(self.0, Operation::Create(..)) {
+            // The leader may already have the query that this server lacks, under any name.
+            rights.push(Resource::QUERY.write(""));
+        }
+        rights
+    }
+
+    async fn run(
+        mut self,
+        server: &Server,
+        context: &RequestContext,
+    ) -> Result<String, MethodError> {
+        if let Operation::Create(query, _) = &mut self.0 {
+            query.id = uuid::Uuid::new_v4().to_string().into();
+            query.creator = context
+                .source
+                .map(|ip| ip.to_string().into())
+                .unwrap_or_default();
+            let (state, limit) = (
+                server.reader.state(),
+                server.config.limits.client_queries_max,
+            );
+            let own = state
+                .queries
+                .all()
+                .filter(|row| row.value.0.creator == query.creator);
+            if own.count() >= limit {
+                return Err(MethodError::TooMany(format!(
+                    "failed inserting query: {} has created {limit} prepared queries, which is the limit \
+                     (limits.client_queries_max)",
+                    query.creator
+                )));
+            }
+        }
+        let id = self.id().to_owned();
+        match server.commit(context, vec![self.0]).await {
+            Err(MethodError::Refused(store::Refusal::Query(full @ Refusal::Full(_)))) => {
+                Err(MethodError::TooMany(full.to_string()))
+            }
+            committed => committed.map(|_| id),
+        }
+    }
+}
+
+/// Lists the queries by id. Those without a name need the right to read all: their ids are secrets.
+#[derive(Debug)]
+pub struct List(Vec<Arc<str>>);
+
+impl Read for List {
+    const METHOD: &'static str = "PreparedQuery.List";
+    const FIELD: &'static str = "Queries";
+    type Request<'a> = DatacenterRequest<'a>;
+    type Row<'a> = PreparedQuery<'a>;
+
+    fn new(_: &DatacenterRequest<'_>) -> Result<Self, MethodError> {
+        Ok(Self(Vec::new()))
+    }
+
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        vec![Queries::scope()]
+    }
+
+    fn admit(&mut self, state: &State, grants: &dyn Grants) -> Result<(), MethodError> {
+        let queries = state.queries.all().map(|row| &row.value.0);
+        let shown = queries.filter(|query| grants.allow(Resource::QUERY.read(&query.name)));
+        self.0 = shown.map(|query| Arc::clone(&query.id)).collect();
+        Ok(())
+    }
+
+    fn size(&self, _: &State) -> usize {
+        self.0.len()
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        _: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        let rows = self.0.iter().filter_map(|id| state.queries.find(id));
+        rows.map(PreparedQuery::of)
+    }
+}
+
+/// Lists the query with an id.
+#[derive(Debug)]
+pub struct Get(String);
+
+impl Read for Get {
+    const METHOD: &'static str = "PreparedQuery.Get";
+    const FIELD: &'static str = "Queries";
+    type Request<'a> = QueryIdRequest<'a>;
+    type Row<'a> = PreparedQuery<'a>;
+
+    fn new(request: &QueryIdRequest<'_>) -> Result<Self, MethodError> {
+        Ok(Self(request.id.to_string()))
+    }
+
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        vec![Queries::scope()]
+    }
+
+    fn admit(&mut self, state: &State, grants: &dyn Grants) -> Result<(), MethodError> {
+        require_read(
+            state.queries.find(&self.0).ok_or(QueryMiss::NotFound)?,
+            grants,
+        )
+    }
+
+    fn size(&self, _: &State) -> usize {
+        1
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        _: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        state
+            .queries
+            .find(&self.0)
+            .map(PreparedQuery::of)
+            .into_iter()
+    }
+}
+
+/// Shows the query that a name or id would run, with its template filled in.
+#[derive(Debug)]
+pub struct Explain(String);
+
+impl Read for Explain {
+    const METHOD: &'static str = "PreparedQuery.Explain";
+    const FIELD: &'static str = "Query";
+    const LIST: bool = false;
+    type Request<'a> = ExecuteRequest<'a>;
+    type Row<'a> = PreparedQuery<'a>;
+
+    fn new(request: &ExecuteRequest<'_>) -> Result<Self, MethodError> {
+        Ok(Self(request.name.to_string()))
+    }
+
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        vec![Queries::scope()]
+    }
+
+    fn admit(&mut self, state: &State, grants: &dyn Grants) -> Result<(), MethodError> {
+        require_read(execute::find(state, &self.0)?, grants)
+    }
+
+    fn size(&self, _: &State) -> usize {
+        1
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        _: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        execute::resolve(state, &self.0, &Patterns::default()).into_iter()
+    }
+}
+
+/// Validates a definition. A template must be able to fill in its own name.
+fn validated(mut definition: PreparedQuery<'_>) -> Result<Query, MethodError> {
+    let query = definition.clone().into_query()?;
+    if query.is_template {
+        let trial = template::fill(&mut definition, &query.name, &Patterns::default());
+        trial.map_err(MethodError::invalid)?;
+    }
+    Ok(query)
+}
+
+/// Demands the right to read a query. One without a name is open to all who know its id.
+fn require_read(row: &QueryRow, grants: &dyn Grants) -> Result<(), MethodError> {
+    let query = &row.value.0;
+    let is_allowed = !query.is_named() || grants.allow(Resource::QUERY.read(&query.name));
+    Ok(is_allowed.then_some(()).ok_or(Denial::MissingRight)?)
+}

@@ -1,0 +1,214 @@
+//! Templates: fills the name that was asked for into the texts of a definition.
+
+use std::collections::HashMap;
+use std::sync::Mutex;
+
+use herald_types::{Pattern, PatternError};
+
+use super::definition::{PreparedQuery, ServiceQuery};
+use crate::wire::Text;
+
+/// The only type of template.
+const PREFIX_MATCH: &str = "name_prefix_match";
+/// Most compiled expressions that a server keeps.
+const PATTERNS_MAX: usize = 128;
+/// Most groups of an expression. Each one adds to the cost of every step of a match.
+const GROUPS_MAX: usize = 16;
+
+/// A mistake in a template. Nothing changed; the same template is refused again.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum TemplateError {
+    #[error("failed compiling template: Bad Template.Type '{0}'")]
+    Type(String),
+    #[error("failed compiling template: Bad Regexp: {0}")]
+    Regexp(#[from] PatternError),
+    #[error("failed compiling template: Bad Regexp: it has more than {GROUPS_MAX} groups")]
+    Groups,
+    #[error(
+        "failed compiling template: Bad format '{0}': only ${{name.full}}, ${{name.prefix}}, \
+         ${{name.suffix}}, ${{match(N)}} and ${{agent.segment}} are known"
+    )]
+    Format(String),
+}
+
+/// Compiled expressions by their text: compiling one takes longer than running a query.
+#[derive(Debug, Default)]
+pub(super) struct Patterns(Mutex<HashMap<String, Pattern>>);
+
+impl Patterns {
+    fn compile(&self, expression: &str) -> Result<Pattern, TemplateError> {
+        let kept = || self.0.lock().expect("no holder panics");
+        if let Some(pattern) = kept().get(expression) {
+            return Ok(pattern.clone());
+        }
+        let pattern = Pattern::new(expression)?;
+        if pattern.group_count() > GROUPS_MAX {
+            return Err(TemplateError::Groups);
+        }
+        let mut kept = kept();
+        if kept.len() >= PATTERNS_MAX {
+            kept.clear();
+        }
+        kept.insert(expression.to_owned(), pattern.clone());
+        Ok(pattern)
+    }
+}
+
+/// Fills in a template for `name`, which begins with the template's own name in any case.
+pub(super) fn fill(
+    query: &mut PreparedQuery<'_>,
+    name: &str,
+    patterns: &Patterns,
+) -> Result<(), TemplateError> {
+    if query.template.kind != PREFIX_MATCH {
+        return Err(TemplateError::Type(query.template.kind.to_string()));
+    }
+    let variables = Variables {
+        name,
+        prefix: &query.name,
+        groups: match &*query.template.regexp {
+            "" => Vec::new(),
+            expression => patterns.compile(expression)?.groups(name),
+        },
+    };
+    for text in texts(&mut query.service).filter(|text| text.contains("${")) {
+        let filled = variables.fill(text);
+        *text = filled
+            .ok_or_else(|| TemplateError::Format(text.to_string()))?
+            .into();
+    }
+    if let Some(tags) = &mut query.service.tags {
+        tags.retain(|tag| !(query.template.remove_empty_tags && tag.is_empty()));
+    }
+    Ok(())
+}
+
+/// Lists the texts in which variables count. Keys of maps are not among them.
+fn texts<'s, 'a>(service: &'s mut ServiceQuery<'a>) -> impl Iterator<Item = &'s mut Text<'a>> {
+    let failover = &mut service.failover;
+    let lists = [
+        &mut service.tags,
+        &mut service.ignored_checks,
+        &mut failover.datacenters,
+    ];
+    let maps = [&mut service.node_meta, &mut service.service_meta]
+        .into_iter()
+        .flatten();
+    let targets = failover.targets.iter_mut().flatten();
+    [&mut service.service, &mut service.near, &mut service.peer]
+        .into_iter()
+        .chain(lists.into_iter().flatten().flatten())
+        .chain(maps.flat_map(|map| &mut map.0).map(|(_, value)| value))
+        .chain(targets.flat_map(|target| [&mut target.peer, &mut target.datacenter]))
+}
+
+/// The values of the variables for one name.
+struct Variables<'a> {
+    name: &'a str,
+    prefix: &'a str,
+    /// The groups of the template's expression; none if it does not match.
+    groups: Vec<&'a str>,
+}
+
+impl Variables<'_> {
+    /// Replaces each `${…}` in `text`; `$${` stands for `${`. `None` if one is unknown or not closed.
+    fn fill(&self, mut text: &str) -> Option<String> {
+        let mut filled = String::new();
+        while let Some((before, after)) = text.split_once("${") {
+            filled.push_str(before);
+            let (value, rest) = if before.ends_with('$') {
+                ("{", after)
+            } else {
+                let (variable, rest) = after.split_once('}')?;
+                (self.value(variable.trim())?, rest)
+            };
+            filled.push_str(value);
+            text = rest;
+        }
+        Some(filled + text)
+    }
+
+    fn value(&self, variable: &str) -> Option<&str> {
+        Some(match variable {
+            "name.full" => self.name,
+            "name.prefix" => self.prefix,
+            "name.suffix" => self.name.get(self.prefix.len()..).unwrap_or_default(),
+            // herald has no network segments.
+            "agent.segment" => "",
+            call => {
+                let number = call.strip_prefix("match(")?.strip_suffix(')')?.trim();
+                let group = usize::try_from(number.parse::<i64>().ok()?).ok();
+                group
+                    .and_then(|group| self.groups.get(group).copied())
+                    .unwrap_or_default()
+            }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Fills in the service of a template `geo-`.
+    fn filled(text: &str, name: &str) -> Result<String, TemplateError> {
+        let mut query = PreparedQuery {
+            name: "geo-".into(),
+            ..PreparedQuery::default()
+        };
+        query.template.kind = PREFIX_MATCH.into();
+        query.template.regexp = "^geo-([a-z]+)(-(.+))?$".into();
+        query.service.service = text.into();
+        fill(&mut query, name, &Patterns::default())?;
+        Ok(query.service.service.into_owned())
+    }
+
+    #[test]
+    fn variables_take_their_values_from_the_name() {
+        for (text, name, expected) in [
+            ("${name.prefix}|${ name.full }", "geo-db", "geo-|geo-db"),
+            (
+                "${match(0)} ${match(1)} ${match(3)}",
+                "geo-db-a",
+                "geo-db-a db a",
+            ),
+            (
+                "<${match(3)}${match(9)}${match(-1)}${agent.segment}>",
+                "geo-db",
+                "<>",
+            ),
+            ("<${match(0)}>", "geo-1", "<>"),
+            ("$a $${b} }", "geo-db", "$a ${b} }"),
+            ("${name.suffix}", "geo-${name.full}", "${name.full}"),
+        ] {
+            assert_eq!(filled(text, name).unwrap(), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn an_expression_has_few_groups() {
+        let compile = |groups| Patterns::default().compile(&"(a)".repeat(groups)).err();
+        assert_eq!([16, 17].map(compile), [None, Some(TemplateError::Groups)]);
+    }
+
+    #[test]
+    fn the_prefix_is_cut_off_in_any_case() {
+        assert_eq!(filled("${name.suffix}", "GEO-DB").unwrap(), "DB");
+    }
+
+    #[test]
+    fn other_variables_and_functions_are_mistakes() {
+        for text in [
+            "${name}",
+            "${name.full",
+            "${match(a)}",
+            "${lower(name.full)}",
+            "${}",
+        ] {
+            assert_eq!(
+                filled(text, "geo-"),
+                Err(TemplateError::Format(text.to_owned()))
+            );
+        }
+    }
+}

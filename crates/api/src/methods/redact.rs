@@ -1,0 +1,171 @@
+//! Says which rows of the catalog a caller may read, and which addresses other datacenters see.
+
+use herald_types::wan_tag;
+
+use crate::method::Row;
+use crate::wire::{
+    CheckServiceNode, HealthCheck, Map, Named, Node, NodeInfo, NodeService, NodeServiceList,
+    NodeServices, ServiceAddress, ServiceNode, Text,
+};
+use crate::{Grants, Resource};
+
+impl Row for Node<'_> {
+    fn redact(&mut self, grants: &dyn Grants) -> bool {
+        reads_node(grants, &self.node)
+    }
+
+    fn translate(&mut self) {
+        translate_node(&mut self.address, self.tagged_addresses.as_ref());
+    }
+}
+
+impl Row for Named<'_> {
+    fn redact(&mut self, grants: &dyn Grants) -> bool {
+        reads_service(grants, &self.name)
+    }
+}
+
+impl Row for NodeService<'_> {
+    fn redact(&mut self, grants: &dyn Grants) -> bool {
+        reads_service(grants, &self.service)
+    }
+
+    fn translate(&mut self) {
+        translate_service(
+            &mut self.address,
+            &mut self.port,
+            self.tagged_addresses.as_ref(),
+        );
+    }
+}
+
+impl Row for ServiceNode<'_> {
+    fn redact(&mut self, grants: &dyn Grants) -> bool {
+        reads_node(grants, &self.node) && reads_service(grants, &self.service_name)
+    }
+
+    fn translate(&mut self) {
+        translate_node(&mut self.address, self.tagged_addresses.as_ref());
+        let tagged = self.service_tagged_addresses.as_ref();
+        translate_service(&mut self.service_address, &mut self.service_port, tagged);
+    }
+}
+
+impl Row for HealthCheck<'_> {
+    fn redact(&mut self, grants: &dyn Grants) -> bool {
+        reads_node(grants, &self.node)
+            && (self.service_id.is_empty() || reads_service(grants, &self.service_name))
+    }
+}
+
+impl Row for CheckServiceNode<'_> {
+    fn redact(&mut self, grants: &dyn Grants) -> bool {
+        self.node.redact(grants) && self.service.redact(grants)
+    }
+
+    fn translate(&mut self) {
+        self.node.translate();
+        self.service.translate();
+    }
+}
+
+/// Services with their tags.
+impl Row for Map<'_, Vec<Text<'_>>> {
+    fn redact(&mut self, grants: &dyn Grants) -> bool {
+        self.0.retain(|(name, _)| reads_service(grants, name));
+        true
+    }
+}
+
+impl Row for NodeServices<'_> {
+    fn redact(&mut self, grants: &dyn Grants) -> bool {
+        if let Some(Map(services)) = &mut self.services {
+            services.retain_mut(|(_, service)| service.redact(grants));
+        }
+        self.node.redact(grants)
+    }
+
+    fn translate(&mut self) {
+        self.node.translate();
+        for (_, service) in self.services.iter_mut().flat_map(|map| &mut map.0) {
+            service.translate();
+        }
+    }
+}
+
+impl Row for NodeServiceList<'_> {
+    fn redact(&mut self, grants: &dyn Grants) -> bool {
+        if !self.node.redact(grants) {
+            // A hidden node looks like a missing one.
+            *self = Self::default();
+        }
+        self.services.redact(grants)
+    }
+
+    fn translate(&mut self) {
+        self.node.translate();
+        self.services.translate();
+    }
+}
+
+impl Row for NodeInfo<'_> {
+    fn redact(&mut self, grants: &dyn Grants) -> bool {
+        reads_node(grants, &self.node) && self.services.redact(grants) && self.checks.redact(grants)
+    }
+}
+
+impl<T: Row> Row for Option<T> {
+    fn redact(&mut self, grants: &dyn Grants) -> bool {
+        self.as_mut().is_none_or(|row| row.redact(grants))
+    }
+
+    fn translate(&mut self) {
+        self.iter_mut().for_each(T::translate);
+    }
+}
+
+impl<T: Row> Row for Vec<T> {
+    fn redact(&mut self, grants: &dyn Grants) -> bool {
+        self.retain_mut(|row| row.redact(grants));
+        true
+    }
+
+    fn translate(&mut self) {
+        self.iter_mut().for_each(T::translate);
+    }
+}
+
+fn translate_node<'a>(address: &mut Text<'a>, tagged: Option<&Map<'a, Text<'a>>>) {
+    if let Some(wan) = wan_tag(|tag| find(tagged, tag).filter(|it| !it.is_empty())) {
+        address.clone_from(wan);
+    }
+}
+
+fn translate_service<'a>(
+    address: &mut Text<'a>,
+    port: &mut i64,
+    tagged: Option<&Map<'a, ServiceAddress<'a>>>,
+) {
+    let Some(wan) = wan_tag(|tag| find(tagged, tag)) else {
+        return;
+    };
+    if !wan.address.is_empty() {
+        address.clone_from(&wan.address);
+    }
+    if wan.port != 0 {
+        *port = wan.port;
+    }
+}
+
+fn find<'m, T>(map: Option<&'m Map<'_, T>>, key: &str) -> Option<&'m T> {
+    let pair = map?.0.iter().find(|(have, _)| have == key);
+    pair.map(|(_, value)| value)
+}
+
+pub(super) fn reads_node(grants: &dyn Grants, name: &str) -> bool {
+    grants.allow(Resource::NODE.read(name))
+}
+
+pub(super) fn reads_service(grants: &dyn Grants, name: &str) -> bool {
+    grants.allow(Resource::SERVICE.read(name))
+}

@@ -1,0 +1,71 @@
+//! Answers a secondary datacenter of Consul that copies from its primary: herald has nothing to copy.
+//!
+//! After an error such a leader asks again and again, and logs each failure. An empty list ends that.
+//! Source: `tests/vectors/wan/secondary.json`.
+
+use herald_base::msgpack::Writer;
+use herald_rpc::{Call, CallResult};
+use herald_types::{Consistency, RequestContext};
+
+use crate::rpc::{Methods, token};
+use crate::wire::{QueryMeta, encode, with_header};
+use crate::{MethodError, Resource};
+
+/// The write by which a secondary tells its mesh gateways. It names no datacenter.
+const APPLY: &str = "FederationState.Apply";
+
+/// The reads, each with the key of its list. Config entries have a form of their own.
+const LISTS: [(&str, Option<&str>); 7] = [
+    ("FederationState.List", Some("States")),
+    ("ConfigEntry.ListAll", None),
+    ("ACL.TokenList", Some("Tokens")),
+    ("ACL.TokenBatchRead", Some("Tokens")),
+    ("ACL.PolicyList", Some("Policies")),
+    ("ACL.PolicyBatchRead", Some("Policies")),
+    ("ACL.RoleList", Some("Roles")),
+];
+
+/// Answers a call, if it is one of a secondary.
+pub(super) async fn answer(methods: &Methods, call: Call<'_>) -> Option<CallResult> {
+    if call.method == APPLY {
+        let context = RequestContext {
+            token: token(call),
+            ..RequestContext::default()
+        };
+        let allowed = methods
+            .api
+            .authorize(&context, &[Resource::OPERATOR.write("")]);
+        return Some(allowed.map(|_| encode(&true)).map_err(Into::into));
+    }
+    let (_, key) = LISTS.iter().find(|(method, _)| *method == call.method)?;
+    // Copying reads stale. Others ask for a person, who should learn that the feature is absent.
+    let context = methods.context(call).ok()?;
+    if context.consistency != Consistency::Stale || methods.api.is_foreign(&context) {
+        return None;
+    }
+    Some(
+        empty_list(methods, &context, *key)
+            .await
+            .map_err(Into::into),
+    )
+}
+
+/// Gives a list without entries; a long poll gets it at the end of its wait.
+async fn empty_list(
+    methods: &Methods,
+    context: &RequestContext,
+    key: Option<&str>,
+) -> Result<Vec<u8>, MethodError> {
+    methods.api.authorize(context, &[])?;
+    let (_, meta) = methods.api.server()?.long_poll(context, &[]).await?;
+    let (meta, mut list) = (QueryMeta::from(meta), Vec::new());
+    let Some(key) = key else {
+        // One string of octets: the number of entries, and behind them the other fields.
+        return Ok(encode(&[encode(&0_u64), encode(&meta)].concat().as_slice()));
+    };
+    let mut writer = Writer::old(&mut list);
+    writer.map(1);
+    writer.text(key);
+    writer.array(0);
+    Ok(with_header(&list, &meta)?)
+}

@@ -1,0 +1,125 @@
+//! Validated requests that several reads share: for one service, and for one node.
+
+use herald_store::State;
+use herald_store::catalog::{Instance, NodeEntry, WatchKey};
+use herald_types::{NodeName, ServiceName};
+
+use crate::MethodError;
+use crate::filter::RowKind;
+use crate::selection::{Selection, find_node, instances_of};
+use crate::wire::{NodeRequest, ServiceRequest};
+
+/// A request for instances of one service.
+#[derive(Debug)]
+pub(super) struct OneService {
+    /// `None` if no instance can match.
+    name: Option<ServiceName>,
+    /// Whether its proxies or gateways are asked for, of which there are none.
+    pub(super) in_mesh: bool,
+    pub(super) selection: Selection,
+}
+
+impl OneService {
+    /// Validates a request that must name a service.
+    pub(super) fn new(request: &ServiceRequest<'_>, rows: RowKind) -> Result<Self, MethodError> {
+        if request.service_name.is_empty() {
+            return Err(MethodError::invalid("Must provide service name"));
+        }
+        Self::unnamed(request, rows)
+    }
+
+    /// Validates a request that need not name a service.
+    pub(super) fn unnamed(
+        request: &ServiceRequest<'_>,
+        rows: RowKind,
+    ) -> Result<Self, MethodError> {
+        let mut selection = Selection::new(&request.options, rows)?
+            .on_nodes(request.node_meta.as_ref(), &request.source);
+        // Agents before 1.3 send one tag in a field of its own.
+        let tags = match &request.service_tag {
+            tag if tag.is_empty() => request.service_tags.as_deref().unwrap_or_default(),
+            tag => std::slice::from_ref(tag),
+        };
+        let tags = tags
+            .iter()
+            .filter(|tag| request.tag_filter && !tag.is_empty());
+        selection.tags = tags.map(ToString::to_string).collect();
+        let in_mesh = request.connect || request.ingress;
+        Ok(Self {
+            name: request.service_name.parse().ok().filter(|_| !in_mesh),
+            in_mesh,
+            selection,
+        })
+    }
+
+    pub(super) fn key(&self, of_service: fn(ServiceName) -> WatchKey) -> WatchKey {
+        self.name.clone().map_or(WatchKey::Services, of_service)
+    }
+
+    pub(super) fn size(&self, state: &State) -> usize {
+        let entry = self
+            .name
+            .as_ref()
+            .and_then(|name| state.catalog.service(name));
+        self.selection.weigh(entry.map_or(0, |entry| entry.len()))
+    }
+
+    /// Gives all instances with their nodes, whether they are selected or not.
+    pub(super) fn instances<'a>(
+        &'a self,
+        state: &'a State,
+    ) -> impl Iterator<Item = (&'a NodeEntry, &'a Instance)> {
+        self.name.iter().flat_map(|name| instances_of(state, name))
+    }
+}
+
+/// A request for the services on one node, by its name or id.
+#[derive(Debug)]
+pub(super) struct OneNode {
+    name_or_id: String,
+    pub(super) selection: Selection,
+}
+
+impl OneNode {
+    pub(super) fn new(request: &NodeRequest<'_>) -> Result<Self, MethodError> {
+        let selection = Selection::new(&request.options, RowKind::Service)?;
+        node_name(request)?;
+        Ok(Self {
+            name_or_id: request.node.to_string(),
+            selection,
+        })
+    }
+
+    pub(super) fn find<'a>(&self, state: &'a State) -> Option<&'a NodeEntry> {
+        find_node(state, &self.name_or_id)
+    }
+
+    pub(super) fn scopes(&self, state: &State) -> Vec<WatchKey> {
+        let found = self.find(state).map(|entry| entry.node.name.clone());
+        let name = found.or_else(|| self.name_or_id.parse().ok());
+        vec![name.map_or(WatchKey::Nodes, WatchKey::NodeServices)]
+    }
+
+    pub(super) fn size(&self, state: &State) -> usize {
+        self.selection.weigh(
+            self.find(state)
+                .map_or(0, |entry| entry.instances().count()),
+        )
+    }
+}
+
+/// Gives the node that a request must name; `None` for a name that no node can have.
+pub(super) fn node_name(request: &NodeRequest<'_>) -> Result<Option<NodeName>, MethodError> {
+    if request.node.is_empty() {
+        return Err(MethodError::invalid("Must provide node"));
+    }
+    Ok(request.node.parse().ok())
+}
+
+/// Gives every instance with its node, by node and id.
+pub(super) fn all_instances(state: &State) -> impl Iterator<Item = (&NodeEntry, &Instance)> {
+    state
+        .catalog
+        .nodes()
+        .flat_map(|node| node.instances().map(|instance| (&**node, &**instance)))
+}

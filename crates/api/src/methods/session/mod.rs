@@ -1,0 +1,348 @@
+//! `Session`: the holders of locks. `record` has their form on the wire, `timers` ends them in time.
+
+mod record;
+mod timers;
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+pub use self::record::{ApplyRequest, RenewReply, ServiceCheck, SessionRecord, SessionRequest};
+pub(super) use self::timers::start;
+use super::kv::KeyRequest;
+use crate::config::SESSION_TTL_MAX;
+use crate::method::{Read, Row, Write};
+use crate::server::{ReadMeta, Server};
+use crate::wire::{Encoded, Map, NodeRequest, Text, encode, nanoseconds};
+use crate::{Api, Grants, Limits, MethodError, Resource, Right};
+use herald_store::session::{Operation, Session, SessionId, Sessions};
+use herald_store::{Scope, State};
+use herald_types::{Datacenter, NodeName, RequestContext, duration};
+
+/// A longer lock-delay gets a warning in the log.
+const LOCK_DELAY_USUAL_MAX: Duration = Duration::from_secs(60);
+/// Longest wait for the leader's timers, which only adorn an answer.
+const TIME_LEFT_WAIT: Duration = Duration::from_secs(1);
+/// Longest wait of a follower for the leader's answer to a renewal; then it asks once more.
+const RENEW_WAIT: Duration = Duration::from_secs(2);
+
+impl Row for SessionRecord<'_> {
+    fn redact(&mut self, grants: &dyn Grants) -> bool {
+        grants.allow(Resource::SESSION.read(&self.node))
+    }
+}
+
+/// Creates a session and replies with its id, or destroys one and replies with the empty text.
+#[derive(Debug)]
+pub struct Apply {
+    /// `None` destroys a session whose id is no UUID.
+    operation: Option<Operation>,
+    request: Vec<u8>,
+}
+
+impl Write for Apply {
+    const METHOD: &'static str = "Session.Apply";
+    type Request<'a> = ApplyRequest<'a>;
+    type Reply = String;
+
+    fn new(request: ApplyRequest<'_>) -> Result<Self, MethodError> {
+        let operation = match &*request.verb {
+            "create" => Some(Operation::Create(Box::new(request.session.validate()?))),
+            "destroy" => request.session.id.parse().ok().map(Operation::End),
+            verb => {
+                return Err(MethodError::Invalid(format!(
+                    "Invalid Session operation '{verb}'"
+                )));
+            }
+        };
+        let request = encode(&request);
+        Ok(Self { operation, request })
+    }
+
+    fn request(&self) -> Vec<u8> {
+        self.request.clone()
+    }
+
+    fn rights<'a>(&'a self, state: &'a State) -> Vec<Right<'a>> {
+        match &self.operation {
+            Some(Operation::Create(new)) => vec![Resource::SESSION.write(new.node.as_str())],
+            // The leader may have a session that this server lacks, of any node.
+            Some(Operation::End(id)) => {
+                vec![right_on(*id, state).unwrap_or(Resource::SESSION.write(""))]
+            }
+            None => Vec::new(),
+        }
+    }
+
+    async fn run(self, server: &Server, context: &RequestContext) -> Result<String, MethodError> {
+        let mut id = String::new();
+        if let Some(Operation::Create(session)) = &self.operation {
+            admit(session, &server.reader.state(), server.config.limits)?;
+            id = session.id.to_string();
+        }
+        if let Some(operation) = self.operation {
+            server.commit(context, vec![operation]).await?;
+        }
+        Ok(id)
+    }
+}
+
+/// Refuses a session beyond this server's limits.
+fn admit(session: &Session, state: &State, limits: Limits) -> Result<(), MethodError> {
+    let (node, (ttl, _)) = (&session.node, &session.ttl);
+    if !ttl.is_zero() && !(limits.session_ttl_min..=SESSION_TTL_MAX).contains(ttl) {
+        let [least, most] = [limits.session_ttl_min, SESSION_TTL_MAX].map(duration::format);
+        let ttl = ttl.as_nanos();
+        let text = format!("Invalid Session TTL '{ttl}', must be between [{least}={most}]");
+        return Err(MethodError::Matched(text));
+    }
+    let limit = limits.node_sessions_max;
+    if state.sessions.count() >= limit && state.sessions.of_node(node).len() >= limit {
+        return Err(MethodError::TooMany(format!(
+            "failed inserting session: node {:?} has {limit} sessions, which is the limit \
+             (limits.node_sessions_max)",
+            node.as_str()
+        )));
+    }
+    if session.lock_delay > LOCK_DELAY_USUAL_MAX {
+        let delay = duration::format(session.lock_delay);
+        tracing::warn!(%node, "a session has a lock-delay of {delay}: its keys stay unlockable for so long after its end");
+    }
+    Ok(())
+}
+
+/// Gives the right to change a session, if this server has the session.
+fn right_on(id: SessionId, state: &State) -> Option<Right<'_>> {
+    let row = state.sessions.find(id)?;
+    Some(Resource::SESSION.write(row.value.node.as_str()))
+}
+
+/// Starts the time of a session again, in the leader's memory alone. The reply is a [`RenewReply`].
+#[derive(Debug)]
+pub struct Renew(Option<SessionId>);
+
+impl Write for Renew {
+    const METHOD: &'static str = "Session.Renew";
+    type Request<'a> = SessionRequest<'a>;
+    type Reply = Encoded;
+
+    fn new(request: SessionRequest<'_>) -> Result<Self, MethodError> {
+        Ok(Self(request.id()))
+    }
+
+    fn request(&self) -> Vec<u8> {
+        let id = self.0.map(|id| id.to_string()).unwrap_or_default();
+        encode(&SessionRequest::new(&id))
+    }
+
+    fn rights<'a>(&'a self, state: &'a State) -> Vec<Right<'a>> {
+        Vec::from_iter(self.0.and_then(|id| right_on(id, state)))
+    }
+
+    async fn run(self, server: &Server, context: &RequestContext) -> Result<Encoded, MethodError> {
+        let context = RequestContext {
+            deadline: Some(RENEW_WAIT),
+            ..context.clone()
+        };
+        let ask = || server.ask_leader(&context, Self::METHOD, || self.request());
+        // The leader may have died just now, and a second renewal does no harm.
+        let answer = match ask().await {
+            Err(error @ MethodError::Remote(_)) if !error.is_refusal() => ask().await,
+            answer => answer,
+        };
+        if let Some(answer) = answer? {
+            return Ok(Encoded(answer));
+        }
+        let state = server.reader.state();
+        let renew = |timer| timers::with(server, |timers| timers.renew(timer));
+        let row = self.0.and_then(|id| state.sessions.find(id));
+        let row = row.filter(|row| timers::of_session(row).is_none_or(renew));
+        let meta = ReadMeta {
+            index: state.index_of(&Sessions::scope_of(None).into()),
+            known_leader: true,
+            last_contact: Duration::ZERO,
+            cache_age: None,
+        };
+        Ok(Encoded(encode(&RenewReply {
+            sessions: row.map(|row| vec![SessionRecord::new(row)]),
+            meta: meta.into(),
+        })))
+    }
+}
+
+/// Asks the leader how long a key's lock-delay still lasts; for the empty key, how long each session.
+///
+/// Only herald has this method. Its reply maps the key, or the ids, to nanoseconds.
+#[derive(Debug)]
+pub(crate) struct TimeLeft(String);
+
+impl Write for TimeLeft {
+    const METHOD: &'static str = "Session.TimeLeft";
+    type Request<'a> = KeyRequest<'a>;
+    type Reply = Encoded;
+
+    fn new(request: KeyRequest<'_>) -> Result<Self, MethodError> {
+        Ok(Self(request.key.to_string()))
+    }
+
+    fn request(&self) -> Vec<u8> {
+        encode(&KeyRequest {
+            key: self.0.as_str().into(),
+            ..KeyRequest::default()
+        })
+    }
+
+    fn rights<'a>(&'a self, _: &'a State) -> Vec<Right<'a>> {
+        vec![match self.0.as_str() {
+            "" => Resource::SESSION.read(""),
+            key => Resource::KEY.read(key),
+        }]
+    }
+
+    async fn run(self, server: &Server, context: &RequestContext) -> Result<Encoded, MethodError> {
+        let (state, key) = (server.reader.state(), self.0.as_str());
+        let delay = state.keys.delays.get(key);
+        let sessions = state.sessions.all().take_while(|_| key.is_empty());
+        let running: Vec<_> = sessions
+            .filter_map(|row| Some((timers::of_session(row)?, row.value.id.to_string().into())))
+            .chain(delay.map(|row| (timers::of_delay(row), Text::from(key))))
+            .collect();
+        if !running.is_empty()
+            && let Some(answer) = server
+                .ask_leader(context, Self::METHOD, || self.request())
+                .await?
+        {
+            return Ok(Encoded(answer));
+        }
+        let left = timers::with(server, |timers| {
+            let left = |(timer, name)| (name, nanoseconds(Some(timers.left(timer))));
+            running.into_iter().map(left).collect()
+        });
+        Ok(Encoded(encode(&Map(left))))
+    }
+}
+
+impl Api {
+    /// Gives the reply of [`TimeLeft`] in whole tenths of a second; nothing unless it comes quickly.
+    pub async fn time_left(
+        &self,
+        context: &RequestContext,
+        key: &str,
+    ) -> HashMap<String, Duration> {
+        let ask = async {
+            self.other_servers()
+                .is_none_or(|it| !it.asks_consul())
+                .then_some(())?;
+            let reply = self.write(context, TimeLeft(key.into())).await.ok()?;
+            let Map::<u64>(left) = reply.decode().ok()?;
+            let tenths = |nanoseconds: u64| nanoseconds.div_ceil(100_000_000).max(1);
+            let rounded = |(name, left): (Text<'_>, _)| {
+                (name.into(), Duration::from_millis(100 * tenths(left)))
+            };
+            Some(left.into_iter().map(rounded).collect())
+        };
+        let answer = tokio::time::timeout(TIME_LEFT_WAIT, ask).await;
+        answer.ok().flatten().unwrap_or_default()
+    }
+}
+
+/// Lists one session, if it exists.
+#[derive(Debug)]
+pub struct Get(Option<SessionId>);
+
+impl Read for Get {
+    const METHOD: &'static str = "Session.Get";
+    const FIELD: &'static str = "Sessions";
+    type Request<'a> = SessionRequest<'a>;
+    type Row<'a> = SessionRecord<'a>;
+
+    fn new(request: &SessionRequest<'_>) -> Result<Self, MethodError> {
+        Ok(Self(request.id()))
+    }
+
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        Vec::from_iter(self.0.map(|id| Sessions::scope_of(Some(id))))
+    }
+
+    fn size(&self, _: &State) -> usize {
+        1
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        _: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        rows_of(self.0, state)
+    }
+}
+
+/// Lists all sessions by id.
+#[derive(Debug)]
+pub struct List;
+
+impl Read for List {
+    const METHOD: &'static str = "Session.List";
+    const FIELD: &'static str = "Sessions";
+    type Request<'a> = SessionRequest<'a>;
+    type Row<'a> = SessionRecord<'a>;
+
+    fn new(_: &SessionRequest<'_>) -> Result<Self, MethodError> {
+        Ok(Self)
+    }
+
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        vec![Sessions::scope_of(None)]
+    }
+
+    fn size(&self, state: &State) -> usize {
+        state.sessions.count()
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        _: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        state.sessions.all().map(SessionRecord::new)
+    }
+}
+
+/// Lists the sessions of a node by id.
+#[derive(Debug)]
+pub struct OfNode(Option<NodeName>);
+
+impl Read for OfNode {
+    const METHOD: &'static str = "Session.NodeSessions";
+    const FIELD: &'static str = "Sessions";
+    type Request<'a> = NodeRequest<'a>;
+    type Row<'a> = SessionRecord<'a>;
+
+    fn new(request: &NodeRequest<'_>) -> Result<Self, MethodError> {
+        Ok(Self(request.node.parse().ok()))
+    }
+
+    fn scopes(&self, _: &State) -> Vec<impl Into<Scope>> {
+        self.0.iter().map(Sessions::scope_of_node).collect()
+    }
+
+    fn size(&self, state: &State) -> usize {
+        state.sessions.count()
+    }
+
+    fn rows<'a>(
+        &'a self,
+        state: &'a State,
+        _: &'a Datacenter,
+    ) -> impl Iterator<Item = Self::Row<'a>> {
+        let ids = self.0.iter().flat_map(|node| state.sessions.of_node(node));
+        rows_of(ids, state)
+    }
+}
+
+fn rows_of(
+    ids: impl IntoIterator<Item = SessionId>,
+    state: &State,
+) -> impl Iterator<Item = SessionRecord<'_>> {
+    let rows = ids.into_iter().filter_map(|id| state.sessions.find(id));
+    rows.map(SessionRecord::new)
+}

@@ -1,0 +1,171 @@
+//! Sessions on the wire, and their validation.
+
+use std::time::Duration;
+
+use itertools::Itertools as _;
+
+use herald_store::Row;
+use herald_store::session::{Behavior, Session, SessionId};
+use herald_types::CheckId;
+use herald_types::duration::{self, Span};
+
+use crate::MethodError;
+use crate::config::SESSION_TTL_MAX;
+use crate::wire::{QueryMeta, QueryOptions, Text, filled, nanoseconds, record};
+
+/// Most octets of a session's texts: the sessions of one node must not fill the memory of all.
+/// `consul lock` puts its whole command into the name.
+const TEXT_OCTETS_MAX: usize = 8_192;
+
+record! {
+    /// A session; `LockDelay` is in nanoseconds.
+    SessionRecord<'a> {
+        "ID" id: Text<'a>,
+        "Name" name: Text<'a>,
+        "Node" node: Text<'a>,
+        "LockDelay" lock_delay: i64,
+        "Behavior" behavior: Text<'a>,
+        "TTL" ttl: Text<'a>,
+        "Checks" checks: Option<Vec<Text<'a>>> => omit_zero,
+        "NodeChecks" node_checks: Option<Vec<Text<'a>>>,
+        "ServiceChecks" service_checks: Option<Vec<ServiceCheck<'a>>>,
+        "CreateIndex" create_index: u64,
+        "ModifyIndex" modify_index: u64,
+        // The agent that answers HTTP adds it, from the leader's timers.
+        "ExpiresIn" expires_in: i64 [later] => duration,
+    }
+}
+
+record! {
+    /// Names the check of a service.
+    ServiceCheck<'a> {
+        "ID" id: Text<'a>,
+        "Namespace" namespace: Text<'a>,
+    }
+}
+
+record! {
+    /// Creates or destroys a session.
+    ApplyRequest<'a> {
+        "Op" verb: Text<'a>,
+        "Session" session: SessionRecord<'a>,
+    }
+}
+
+record! {
+    /// Names one session. Agents send its id under both keys; either one counts.
+    SessionRequest<'a> {
+        "Session" session: Text<'a>,
+        "SessionID" id: Text<'a>,
+        flatten { options: QueryOptions<'a> }
+    }
+}
+
+record! {
+    /// The renewed session; none if it has ended.
+    RenewReply<'a> {
+        "Sessions" sessions: Option<Vec<SessionRecord<'a>>>,
+        flatten { meta: QueryMeta<'a> }
+    }
+}
+
+impl<'a> SessionRequest<'a> {
+    /// Names the session `id`.
+    pub fn new(id: &'a str) -> Self {
+        Self {
+            session: id.into(),
+            id: id.into(),
+            ..Self::default()
+        }
+    }
+
+    /// Gives the id. A text that is no UUID names a session that does not exist.
+    pub(super) fn id(&self) -> Option<SessionId> {
+        self.id.parse().or_else(|_| self.session.parse()).ok()
+    }
+}
+
+impl<'a> SessionRecord<'a> {
+    /// Shows a row of the store.
+    pub(super) fn new(row: &'a Row<Session>) -> Self {
+        let session = &row.value;
+        let texts = |ids: &'a [CheckId]| ids.iter().map(|id| Text::from(id.as_str()));
+        let service_checks = texts(&session.service_checks).map(|id| ServiceCheck {
+            id,
+            ..ServiceCheck::default()
+        });
+        Self {
+            id: session.id.to_string().into(),
+            name: (*session.name).into(),
+            node: session.node.as_str().into(),
+            lock_delay: nanoseconds(Some(session.lock_delay)),
+            behavior: <&str>::from(session.behavior).into(),
+            ttl: (*session.ttl.1).into(),
+            checks: filled(texts(&session.checks).collect()),
+            node_checks: filled(texts(&session.node_checks).collect()),
+            service_checks: filled(service_checks.collect()),
+            create_index: row.modify_index.0,
+            modify_index: row.modify_index.0,
+            expires_in: 0,
+        }
+    }
+
+    /// Gives the session that this record asks for, with a new id.
+    pub(super) fn validate(&self) -> Result<Session, MethodError> {
+        let invalid = MethodError::Invalid;
+        if self.node.is_empty() {
+            return Err(MethodError::invalid("Must provide Node"));
+        }
+        let behavior = match &*self.behavior {
+            "" => Behavior::default(),
+            text => {
+                (text.parse()).map_err(|_| invalid(format!("Invalid Behavior setting '{text}'")))?
+            }
+        };
+        if self.name.len() + self.ttl.len() > TEXT_OCTETS_MAX {
+            return Err(invalid(format!(
+                "Invalid session: Name and TTL may have at most {TEXT_OCTETS_MAX} octets"
+            )));
+        }
+        // No request can end a lock-delay, so a slip must not make a key unlockable for years.
+        let lock_delay = u64::try_from(self.lock_delay)
+            .ok()
+            .map(Duration::from_nanos);
+        let Some(lock_delay) = lock_delay.filter(|delay| *delay <= SESSION_TTL_MAX) else {
+            let most = duration::format(SESSION_TTL_MAX);
+            return Err(invalid(format!(
+                "Invalid LockDelay: it must be from 0s to {most}"
+            )));
+        };
+        let services = self.service_checks.iter().flatten();
+        Ok(Session {
+            id: SessionId::random(),
+            node: self.node.parse().map_err(MethodError::invalid)?,
+            name: (*self.name).into(),
+            lock_delay,
+            behavior,
+            ttl: (ttl(&self.ttl)?, (*self.ttl).into()),
+            checks: check_ids(self.checks.iter().flatten())?,
+            node_checks: check_ids(self.node_checks.iter().flatten())?,
+            service_checks: check_ids(services.map(|check| &check.id))?,
+        })
+    }
+}
+
+fn ttl(text: &str) -> Result<Duration, MethodError> {
+    let reason = match duration::parse(text) {
+        _ if text.is_empty() => return Ok(Duration::ZERO),
+        Ok(Span::Forward(ttl)) => return Ok(ttl),
+        Ok(Span::Backward(_)) => "it is negative".to_owned(),
+        Err(error) => error.to_string(),
+    };
+    let text = format!("Session TTL '{text}' invalid: {reason}");
+    Err(MethodError::Invalid(text))
+}
+
+fn check_ids<'a>(texts: impl Iterator<Item = &'a Text<'a>>) -> Result<Vec<CheckId>, MethodError> {
+    let ids = texts
+        .unique()
+        .map(|text| text.parse().map_err(MethodError::invalid));
+    ids.collect()
+}

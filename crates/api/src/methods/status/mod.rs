@@ -1,0 +1,173 @@
+//! `Status`: the leader and its peers. Every server answers from what it knows itself, also without a
+//! leader.
+
+use std::time::Duration;
+
+use herald_rpc::{Call, CallResult};
+use herald_store::catalog::WatchKey;
+use herald_types::{Consistency, Index, NodeId, RequestContext, SERVERS_SERVICE};
+
+use crate::method::Lookup;
+use crate::rpc::{Methods, decode, token};
+use crate::server::Server;
+use crate::wire::{HeartbeatRequest, QueryMeta, RaftStats, encode, record};
+use crate::{MethodError, Resource, Right};
+
+/// Term of a log that one server orders by itself, and has since its start.
+const TERM: u64 = 1;
+
+/// Answers nothing: shows that the server takes calls.
+#[derive(Debug)]
+pub(crate) struct Ping;
+
+impl Lookup for Ping {
+    const METHOD: &'static str = "Status.Ping";
+    const HAS_DATACENTER: bool = false;
+    type Reply = ();
+
+    fn answer(_: &Server) {}
+}
+
+/// Gives the leader's address, or an empty text.
+#[derive(Debug)]
+pub struct Leader;
+
+impl Lookup for Leader {
+    const METHOD: &'static str = "Status.Leader";
+    type Reply = String;
+
+    fn answer(server: &Server) -> Self::Reply {
+        let address = server.raft.status().leader_address;
+        address.map(|it| it.to_string()).unwrap_or_default()
+    }
+}
+
+/// Lists the addresses of the servers.
+#[derive(Debug)]
+pub struct Peers;
+
+impl Lookup for Peers {
+    const METHOD: &'static str = "Status.Peers";
+    type Reply = Vec<String>;
+
+    fn answer(server: &Server) -> Self::Reply {
+        let status = server.raft.status();
+        let servers = status.servers.iter();
+        servers.map(|it| it.peer.address.to_string()).collect()
+    }
+}
+
+record! {
+    /// The servers of the cluster. herald does not keep the index of their last change, and tells 0.
+    RaftServers {
+        "Servers" servers: Vec<RaftServer>,
+        "Index" index: u64,
+    }
+}
+
+record! {
+    /// A server of the cluster.
+    RaftServer {
+        "ID" id: String,
+        "Node" node: String,
+        "Address" address: String,
+        "Leader" leads: bool,
+        "ProtocolVersion" protocol_version: String,
+        "Voter" votes: bool,
+    }
+}
+
+/// Lists the servers with their ids and votes.
+#[derive(Debug)]
+pub struct Configuration;
+
+impl Lookup for Configuration {
+    const METHOD: &'static str = "Operator.RaftGetConfiguration";
+    type Reply = RaftServers;
+
+    fn rights() -> Option<Right<'static>> {
+        Some(Resource::OPERATOR.read(""))
+    }
+
+    fn answer(server: &Server) -> Self::Reply {
+        let status = server.raft.status();
+        let servers = status.servers.iter().map(|it| RaftServer {
+            id: NodeId::from_u128(it.id.0).to_string(),
+            node: it.peer.name.clone(),
+            address: it.peer.address.to_string(),
+            leads: status.leader == Some(it.id),
+            protocol_version: "3".to_owned(),
+            votes: it.voter,
+        });
+        RaftServers {
+            servers: servers.collect(),
+            index: 0,
+        }
+    }
+}
+
+/// Lists the addresses of the servers that vote. Only herald has this method.
+#[derive(Debug)]
+pub(crate) struct Voters;
+
+impl Lookup for Voters {
+    const METHOD: &'static str = "Status.Voters";
+    type Reply = Vec<String>;
+
+    fn answer(server: &Server) -> Self::Reply {
+        let status = server.raft.status();
+        let voters = status.servers.iter().filter(|it| it.voter);
+        voters.map(|it| it.peer.address.to_string()).collect()
+    }
+}
+
+/// Tells how far this server's log is applied.
+#[derive(Debug)]
+pub(crate) struct Stats;
+
+impl Lookup for Stats {
+    const METHOD: &'static str = "Status.RaftStats";
+    const HAS_DATACENTER: bool = false;
+    type Reply = RaftStats;
+
+    fn answer(server: &Server) -> Self::Reply {
+        RaftStats {
+            last_contact: "0".to_owned(),
+            last_index: server.reader.applied().0,
+            last_term: TERM,
+        }
+    }
+}
+
+/// `Status.Heartbeat`: a stale long poll of the service `consul` without its rows. It also ends when
+/// this server knows no leader, so an agent may count itself fresh while the call waits.
+pub(super) async fn heartbeat(methods: &Methods, call: Call<'_>) -> CallResult {
+    let request: HeartbeatRequest = decode(call)?;
+    let keys =
+        [WatchKey::ServiceHealth(SERVERS_SERVICE.parse().map_err(MethodError::invalid)?).into()];
+    let at_once = RequestContext {
+        token: token(call),
+        consistency: Consistency::Stale,
+        ..RequestContext::default()
+    };
+    let long_poll = RequestContext {
+        index: Some(Index(request.index)),
+        wait: Some(Duration::from_nanos(request.wait)),
+        ..at_once.clone()
+    };
+    methods.api.authorize(&at_once, &[])?;
+    let server = methods.api.server()?;
+    let mut status = server.raft.status_changed();
+    tokio::select! {
+        answer = server.long_poll(&long_poll, &keys) => drop(answer.map_err(MethodError::from)?),
+        _ = status.wait_for(|status| status.leader.is_none()) => {}
+    }
+    let (_, meta) = server
+        .long_poll(&at_once, &keys)
+        .await
+        .map_err(MethodError::from)?;
+    Ok(encode(&QueryMeta::from(meta)))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,191 @@
+//! What agents of later releases of Consul ask for, which the recorded ones do not.
+
+use herald_rpc::Fault;
+
+use crate::methods::fixture::{Fixture, read};
+use crate::wire::{
+    CheckServiceNodesReply, DatacenterRequest, HealthCheck, HealthChecksReply, Map, NodeDumpReply,
+    NodeRequest, NodeService, NodeServiceListReply, NodesReply, QueryOptions, RegisterRequest,
+    ServiceNodesReply, ServiceRequest, ServicesReply, StateRequest,
+};
+
+/// A node with an instance of `web` that has the tag `tag`, a check of its own, and one of the node.
+fn instance<'a>(node: &'a str, tag: &'a str, [own, of_node]: [&'a str; 2]) -> RegisterRequest<'a> {
+    let check = |id: &'a str, status: &'a str, service: &'a str| HealthCheck {
+        node: node.into(),
+        id: id.into(),
+        name: id.into(),
+        status: status.into(),
+        service_id: service.into(),
+        ..HealthCheck::default()
+    };
+    RegisterRequest {
+        datacenter: "dc1".into(),
+        node: node.into(),
+        address: "10.0.0.1".into(),
+        node_meta: Some(Map(vec![("on".into(), node.into())])),
+        service: Some(NodeService {
+            service: "web".into(),
+            tags: Some(vec![tag.into()]),
+            port: 80,
+            ..NodeService::default()
+        }),
+        checks: Some(vec![check("own", own, "web"), check("node", of_node, "")]),
+        ..RegisterRequest::default()
+    }
+}
+
+async fn filled() -> Fixture {
+    let fixture = Fixture::new().await;
+    for (node, tag, states) in [
+        ("a-well", "v1", ["passing", "passing"]),
+        ("b-warns", "v2", ["warning", "passing"]),
+        ("c-fails", "v3", ["critical", "passing"]),
+        ("d-node-fails", "v4", ["passing", "critical"]),
+    ] {
+        let request = instance(node, tag, states);
+        fixture.ask("Catalog.Register", &request).await;
+    }
+    fixture
+}
+
+/// Reads that name a peer, or a filter.
+fn options<'a>(peer: &'a str, filter: &'a str) -> QueryOptions<'a> {
+    QueryOptions {
+        peer_name: peer.into(),
+        filter: filter.into(),
+        ..QueryOptions::default()
+    }
+}
+
+#[tokio::test]
+async fn a_server_leaves_out_sick_instances_for_agents_that_leave_it_to_the_server() {
+    let fixture = filled().await;
+    let all = ["a-well", "b-warns", "c-fails", "d-node-fails"];
+    for (number, expected) in [
+        (0, &all[..]),
+        (1, &["a-well", "b-warns"]),
+        (2, &["a-well"]),
+        (3, &all),
+        (-1, &all),
+    ] {
+        let request = ServiceRequest {
+            datacenter: "dc1".into(),
+            service_name: "web".into(),
+            health_filter: number,
+            ..ServiceRequest::default()
+        };
+        let reply = fixture.ask("Health.ServiceNodes", &request).await;
+        let rows = read::<CheckServiceNodesReply<'_>>(&reply).nodes;
+        let rows = rows.iter().flatten();
+        let nodes: Vec<_> = rows
+            .map(|row| row.node.as_ref().unwrap().node.clone())
+            .collect();
+        assert_eq!(nodes, expected, "{number}");
+    }
+}
+
+#[tokio::test]
+async fn nothing_of_a_peered_cluster_is_found_here() {
+    let fixture = filled().await;
+    for (peer, found) in [("", true), ("east", false)] {
+        let options = || options(peer, "");
+        let service = ServiceRequest {
+            datacenter: "dc1".into(),
+            service_name: "web".into(),
+            options: options(),
+            ..ServiceRequest::default()
+        };
+        let node = NodeRequest {
+            datacenter: "dc1".into(),
+            node: "a-well".into(),
+            options: options(),
+        };
+        let datacenter = DatacenterRequest {
+            datacenter: "dc1".into(),
+            options: options(),
+            ..DatacenterRequest::default()
+        };
+        let state = StateRequest {
+            datacenter: "dc1".into(),
+            state: "any".into(),
+            options: options(),
+            ..StateRequest::default()
+        };
+        let reply = fixture.ask("Health.ServiceNodes", &service).await;
+        let reply = read::<CheckServiceNodesReply<'_>>(&reply);
+        assert_eq!(reply.nodes.is_some(), found);
+        assert!(reply.meta.index > 1, "the index is that of the service");
+        let reply = fixture.ask("Catalog.ServiceNodes", &service).await;
+        assert_eq!(
+            read::<ServiceNodesReply<'_>>(&reply)
+                .service_nodes
+                .is_some(),
+            found
+        );
+        let reply = fixture.ask("Health.ServiceChecks", &service).await;
+        assert_eq!(
+            read::<HealthChecksReply<'_>>(&reply)
+                .health_checks
+                .is_some(),
+            found
+        );
+        let reply = fixture.ask("Health.ChecksInState", &state).await;
+        assert_eq!(
+            read::<HealthChecksReply<'_>>(&reply)
+                .health_checks
+                .is_some(),
+            found
+        );
+        let reply = fixture.ask("Health.NodeChecks", &node).await;
+        assert_eq!(
+            read::<HealthChecksReply<'_>>(&reply)
+                .health_checks
+                .is_some(),
+            found
+        );
+        let reply = fixture.ask("Catalog.NodeServiceList", &node).await;
+        let reply = read::<NodeServiceListReply<'_>>(&reply);
+        assert_eq!(reply.node_services.node.is_some(), found);
+        let reply = fixture.ask("Catalog.ListNodes", &datacenter).await;
+        assert_eq!(read::<NodesReply<'_>>(&reply).nodes.is_some(), found);
+        let reply = fixture.ask("Internal.NodeDump", &datacenter).await;
+        assert_eq!(read::<NodeDumpReply<'_>>(&reply).dump.is_some(), found);
+        let reply = fixture.ask("Catalog.ListServices", &datacenter).await;
+        let services = read::<ServicesReply<'_>>(&reply).services;
+        assert_eq!(!services.unwrap().0.is_empty(), found);
+    }
+}
+
+#[tokio::test]
+async fn a_filter_leaves_services_with_a_matching_instance_and_the_tags_of_those() {
+    let fixture = filled().await;
+    let request = |filter| DatacenterRequest {
+        datacenter: "dc1".into(),
+        options: options("", filter),
+        ..DatacenterRequest::default()
+    };
+    for (filter, expected) in [
+        ("ServiceName == web", &["v1", "v2", "v3", "v4"][..]),
+        ("`v2` in ServiceTags", &["v2"]),
+        (
+            "NodeMeta.on == `a-well` or Node == `b-warns`",
+            &["v1", "v2"],
+        ),
+        ("ServiceName == db", &[]),
+    ] {
+        let reply = fixture.ask("Catalog.ListServices", &request(filter)).await;
+        let services = read::<ServicesReply<'_>>(&reply).services.unwrap().0;
+        let tags = services.into_iter().flat_map(|(name, tags)| {
+            assert_eq!(name, "web");
+            tags
+        });
+        // Their order tells of changes.
+        let mut tags: Vec<_> = tags.collect();
+        tags.sort_unstable();
+        assert_eq!(tags, expected, "{filter}");
+    }
+    let body = crate::methods::fixture::written(&request("Nobody == x"));
+    let answered = fixture.call("Catalog.ListServices", &body).await;
+    assert!(matches!(answered, Err(Fault::Answer(_))), "{answered:?}");
+}

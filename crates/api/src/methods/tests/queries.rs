@@ -1,0 +1,216 @@
+//! Prepared queries on the agent RPC: the recorded calls, rights, and doubted nodes.
+
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+
+use herald_base::msgpack::{Reader, Writer};
+use herald_store::catalog::Operation;
+
+use super::tree::Tree;
+use crate::methods::fixture::{Fixture, read, recorded};
+use crate::{Authorizer, Grants, Right, wire};
+
+pub(super) async fn call(
+    fixture: &Fixture,
+    method: &str,
+    mut request: Value,
+) -> Result<Value, String> {
+    request["Datacenter"] = fixture.methods.api.datacenter().as_str().into();
+    let mut body = Vec::new();
+    wire::json::write(&request, &mut Writer::old(&mut body));
+    let answer = fixture.call(method, &body).await;
+    answer
+        .map(|octets| value(&octets))
+        .map_err(|fault| fault.to_string())
+}
+
+pub(super) fn value(octets: &[u8]) -> Value {
+    wire::json::read(&mut Reader::new(octets)).unwrap()
+}
+
+/// Replaces an id by another one.
+fn with_id(octets: &[u8], old: &str, new: &str) -> Vec<u8> {
+    let mut octets = octets.to_vec();
+    while let Some(at) = octets.windows(36).position(|it| it == old.as_bytes()) {
+        octets[at..at + 36].copy_from_slice(new.as_bytes());
+    }
+    octets
+}
+
+#[tokio::test]
+async fn calls_are_answered_as_recorded() {
+    // Agents send an empty map for no further addresses, and get it; the test client left them out.
+    let counts = |key: &str, item: &Tree| {
+        !(key.ends_with("Index") || key == "TaggedAddresses" && item.is_nothing())
+    };
+    let shown = |octets: &[u8]| Tree::of(octets).without(&counts);
+    let mut compared = 0;
+    for file in ["agent_preparedquery.json", "check_preparedquery.json"] {
+        let (mut fixture, mut ids) = (Fixture::new().await, <(String, String)>::default());
+        for recorded in recorded(file) {
+            let (request, response) = (value(&recorded.request), value(&recorded.response));
+            // Each creation begins a recording of its own, on another catalog.
+            if request["Op"] == "create" {
+                fixture = Fixture::new().await;
+            }
+            for row in response["Nodes"].as_array().into_iter().flatten() {
+                let mut entry = row["Node"].clone();
+                entry["NodeMeta"] = row["Node"]["Meta"].clone();
+                entry["Service"] = row["Service"].clone();
+                entry["Checks"] = row["Checks"].clone();
+                call(&fixture, "Catalog.Register", entry).await.unwrap();
+            }
+            // The recording of the agent lacks the call that deletes this query.
+            if recorded.sequence == 204 {
+                let delete = json!({"Op": "delete", "Query": {"ID": ids.1}});
+                call(&fixture, "PreparedQuery.Apply", delete).await.unwrap();
+            }
+            let answer = fixture
+                .call(
+                    &recorded.method,
+                    &with_id(&recorded.request, &ids.0, &ids.1),
+                )
+                .await;
+            if request["Op"] == "create" {
+                ids = (read(&recorded.response), read(answer.as_ref().unwrap()));
+            }
+            let expected = match &*recorded.error {
+                "" => Ok(shown(&with_id(&recorded.response, &ids.0, &ids.1))),
+                error => Err(error.to_owned()),
+            };
+            let answer = answer
+                .map(|octets| shown(&octets))
+                .map_err(|it| it.to_string());
+            assert_eq!(answer, expected, "{file} {}", recorded.sequence);
+            compared += 1;
+        }
+    }
+    assert_eq!(compared, 21);
+}
+
+/// Takes a token for a list of rights such as `query:read`, each on all names but the empty one.
+#[derive(Debug)]
+struct Listed(String);
+
+impl Authorizer for Listed {
+    fn grants(self: Arc<Self>, token: Option<&str>) -> Option<Arc<dyn Grants>> {
+        Some(Arc::new(Self(token?.to_owned())))
+    }
+}
+
+impl Grants for Listed {
+    fn allow(&self, right: Right<'_>) -> bool {
+        let access = if right.writes { "write" } else { "read" };
+        !right.name.is_empty() && self.0.contains(&format!("{}:{access}", right.resource.0))
+    }
+}
+
+/// Registers `db` on the nodes `a` and `b`, and a query `q` for it with this token.
+async fn with_query(token: &str) -> (Fixture, Value) {
+    let fixture = Fixture::new().await;
+    for node in ["a", "b"] {
+        let entry = json!({"Node": node, "Address": "10.0.0.1", "Service": {"Service": "db"}});
+        call(&fixture, "Catalog.Register", entry).await.unwrap();
+    }
+    let query = json!({"Name": "q", "Token": token, "Service": {"Service": "db"}});
+    let id = call(
+        &fixture,
+        "PreparedQuery.Apply",
+        json!({"Op": "create", "Query": query}),
+    )
+    .await;
+    (fixture, id.unwrap())
+}
+
+async fn guarded(token: &str) -> (Fixture, Value) {
+    let (mut fixture, id) = with_query(token).await;
+    fixture.methods.api = fixture
+        .methods
+        .api
+        .guarded_by(Arc::new(Listed(String::new())));
+    (fixture, id)
+}
+
+async fn nodes(fixture: &Fixture, token: &str) -> Vec<Value> {
+    let request = json!({"QueryIDOrName": "q", "Token": token, "Source": {"Node": "a"}});
+    let result = call(fixture, "PreparedQuery.Execute", request)
+        .await
+        .unwrap();
+    let rows = result["Nodes"].as_array().unwrap().iter();
+    rows.map(|row| row["Node"]["Node"].clone()).collect()
+}
+
+#[tokio::test]
+async fn a_query_is_shown_to_its_readers_and_its_token_to_its_writers() {
+    let (fixture, id) = guarded("secret").await;
+    for (method, token_at, unread) in [
+        ("PreparedQuery.List", "/Queries/0/Token", Ok(None)),
+        (
+            "PreparedQuery.Get",
+            "/Queries/0/Token",
+            Err("Permission denied".to_owned()),
+        ),
+        (
+            "PreparedQuery.Explain",
+            "/Query/Token",
+            Err("Permission denied".to_owned()),
+        ),
+    ] {
+        let seen = async |token: &str| {
+            let request = json!({"QueryID": id, "QueryIDOrName": "q", "Token": token});
+            call(&fixture, method, request)
+                .await
+                .map(|it| it.pointer(token_at).cloned())
+        };
+        assert_eq!(seen("none").await, unread, "{method}");
+        assert_eq!(
+            seen("query:read").await,
+            Ok(Some("<hidden>".into())),
+            "{method}"
+        );
+        assert_eq!(
+            seen("query:read query:write").await,
+            Ok(Some("secret".into())),
+            "{method}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn only_writers_change_a_query() {
+    let (fixture, id) = guarded("").await;
+    for (verb, id, name) in [
+        ("create", &Value::Null, "r"),
+        ("update", &id, "q"),
+        ("delete", &id, ""),
+    ] {
+        let query = json!({"ID": id, "Name": name, "Service": {"Service": "web"}});
+        let apply = |token| json!({"Op": verb, "Query": query, "Token": token});
+        let refused = call(&fixture, "PreparedQuery.Apply", apply("query:read")).await;
+        assert_eq!(refused, Err("Permission denied".to_owned()), "{verb}");
+        call(&fixture, "PreparedQuery.Apply", apply("query:write"))
+            .await
+            .unwrap();
+    }
+}
+
+#[tokio::test]
+async fn the_token_of_a_query_stands_for_that_of_its_caller() {
+    let (fixture, _) = guarded("").await;
+    assert_eq!(nodes(&fixture, "node:read service:read").await, ["a", "b"]);
+    assert!(nodes(&fixture, "node:read").await.is_empty());
+    assert!(nodes(&fixture, "service:read").await.is_empty());
+    let (fixture, _) = guarded("node:read service:read").await;
+    assert_eq!(nodes(&fixture, "").await, ["a", "b"]);
+}
+
+#[tokio::test]
+async fn doubted_nodes_are_selected_only_if_there_are_no_others() {
+    let (fixture, _) = with_query("").await;
+    let doubt = |node: &str| Operation::Doubt(node.parse().unwrap(), true);
+    fixture.write(doubt("a")).await;
+    assert_eq!(nodes(&fixture, "").await, ["b"]);
+    fixture.write(doubt("b")).await;
+    assert_eq!(nodes(&fixture, "").await, ["a", "b"]);
+}

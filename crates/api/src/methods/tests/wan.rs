@@ -1,0 +1,116 @@
+//! The recorded calls of other datacenters.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use herald_base::clock;
+use herald_store::Operation;
+use herald_store::coordinate::Location;
+use herald_types::Coordinate;
+
+use super::queries::{call, value};
+use super::tree::Tree;
+use crate::methods::fixture::{Fixture, recorded};
+
+/// Registers the instances of a recorded answer.
+async fn register_rows(fixture: &Fixture, answer: &Value) {
+    for row in answer["Nodes"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|row| row["Service"].is_object())
+    {
+        let mut entry = row["Node"].clone();
+        entry["NodeMeta"] = row["Node"]["Meta"].clone();
+        (entry["Service"], entry["Checks"]) = (row["Service"].clone(), row["Checks"].clone());
+        call(fixture, "Catalog.Register", entry).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn another_datacenter_is_answered_as_recorded() {
+    let (fixture, calls) = (
+        Fixture::of_datacenter("dc2").await,
+        recorded("../wan/asks.json"),
+    );
+    let health = calls
+        .iter()
+        .find(|it| it.method == "Health.ServiceNodes")
+        .unwrap();
+    register_rows(&fixture, &value(&health.response)).await;
+    let (node, coordinate) = ("b1".parse().unwrap(), Coordinate::START);
+    fixture
+        .write(Operation::Coordinate(vec![Location { node, coordinate }]))
+        .await;
+    // The recorded server had itself as a service besides, and other indexes.
+    let counts = |key: &str, _: &Tree| !key.ends_with("Index") && key != "consul";
+    let mut alike = 0;
+    for recorded in &calls {
+        let about = format!("{} {}", recorded.sequence, recorded.method);
+        // The catalog follows what agents of the recorded datacenter did meanwhile.
+        register_rows(&fixture, &value(&recorded.response)).await;
+        let answer = fixture
+            .call_as(false, &recorded.method, &recorded.request)
+            .await;
+        match (&*recorded.method, answer.map_err(|fault| fault.to_string())) {
+            ("Internal.KeyringOperation", answer) => {
+                assert!(answer.unwrap_err().contains("verified certificate"));
+            }
+            ("Session.Apply", id) => assert_eq!(value(&id.unwrap()).as_str().unwrap().len(), 36),
+            ("Status.Leader", leader) => assert_eq!(value(&leader.unwrap()), "127.0.0.81:27300"),
+            (_, Err(error)) => assert_eq!(error, recorded.error, "{about}"),
+            (_, Ok(octets)) => {
+                assert_eq!(recorded.error, "", "{about}");
+                let [own, expected] =
+                    [&octets, &recorded.response].map(|it| Tree::of(it).without(&counts));
+                assert!(
+                    own == expected,
+                    "{about}: {}\n{}",
+                    value(&octets),
+                    value(&recorded.response)
+                );
+                alike += 1;
+            }
+        }
+    }
+    assert_eq!((alike, calls.len()), (19, 24));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_secondary_gets_empty_lists_and_its_long_polls_wait() {
+    let (fixture, calls) = (Fixture::new().await, recorded("../wan/secondary.json"));
+    for recorded in &calls {
+        let answer = fixture
+            .call(&recorded.method, &recorded.request)
+            .await
+            .unwrap();
+        if matches!(
+            &*recorded.method,
+            "FederationState.Apply" | "ConfigEntry.ListAll"
+        ) {
+            assert_eq!(answer, recorded.response, "{}", recorded.method);
+            continue;
+        }
+        let (answer, expected) = (value(&answer), value(&recorded.response));
+        let (list, _) = expected
+            .as_object()
+            .unwrap()
+            .iter()
+            .find(|(_, it)| it.is_array())
+            .unwrap();
+        assert_eq!(
+            (&answer[list], &answer["Index"]),
+            (&json!([]), &json!(1)),
+            "{}",
+            recorded.method
+        );
+    }
+    assert_eq!(calls.len(), 8);
+    let began = clock::now();
+    let poll = json!({"AllowStale": true, "MinQueryIndex": 1});
+    call(&fixture, "FederationState.List", poll).await.unwrap();
+    assert!(clock::now() - began >= Duration::from_secs(300));
+    let person = call(&fixture, "ACL.TokenList", json!({})).await;
+    assert_eq!(person.unwrap_err(), "ACL support disabled");
+}

@@ -1,0 +1,247 @@
+//! Transactions on the wire: their operations from JSON or msgpack as steps, and their results as rows.
+
+use std::sync::Arc;
+
+use herald_base::document::{Fields, Value, from_field};
+use herald_store::catalog::{Deregistration, NodeEntry};
+use herald_store::kv::Verb;
+use herald_store::txn::{CatalogStep, Found, Step};
+use herald_types::{Datacenter, Index};
+
+use crate::methods::kv::KeyRecord;
+use crate::wire::{
+    DeregisterRequest, HealthCheck, Node, NodeService, QueryOptions, RegisterRequest, Text, record,
+};
+
+record! {
+    /// A transaction.
+    TxnRequest<'a> {
+        "Ops" operations: Vec<TxnOperation<'a>>,
+        flatten { options: QueryOptions<'a> }
+    }
+}
+
+record! {
+    /// One operation, which has one of these fields.
+    TxnOperation<'a> {
+        "KV" key: Option<KeyOperation<'a>>,
+        "Node" node: Option<Box<NodeOperation<'a>>>,
+        "Service" service: Option<Box<ServiceOperation<'a>>>,
+        "Check" check: Option<Box<CheckOperation<'a>>>,
+    }
+}
+
+record! {
+    /// An operation on keys.
+    KeyOperation<'a> {
+        "Verb" verb: Text<'a>,
+        "DirEnt" entry: KeyRecord<'a>,
+    }
+}
+
+record! {
+    /// An operation on a node.
+    NodeOperation<'a> {
+        "Verb" verb: Text<'a>,
+        "Node" node: Node<'a>,
+    }
+}
+
+record! {
+    /// An operation on a service.
+    ServiceOperation<'a> {
+        "Verb" verb: Text<'a>,
+        "Node" node: Text<'a>,
+        "Service" service: NodeService<'a>,
+    }
+}
+
+record! {
+    /// An operation on a check.
+    CheckOperation<'a> {
+        "Verb" verb: Text<'a>,
+        "Check" check: HealthCheck<'a>,
+    }
+}
+
+record! {
+    /// The outcome of a transaction: results or errors.
+    TxnReply<'a> {
+        "Results" results: Option<Vec<TxnResult<'a>>>,
+        "Errors" errors: Option<Vec<TxnError>>,
+        "KnownLeader" known_leader: bool [later] => hidden,
+        "LastContact" last_contact: i64 [later] => hidden,
+    }
+}
+
+record! {
+    /// One result, which has one of these fields.
+    TxnResult<'a> {
+        "KV" key: Option<KeyRecord<'a>> => omit_zero,
+        "Node" node: Option<Box<Node<'a>>> => omit_zero,
+        "Service" service: Option<Box<NodeService<'a>>> => omit_zero,
+        "Check" check: Option<Box<HealthCheck<'a>>> => omit_zero,
+    }
+}
+
+record! {
+    /// An operation that failed, by its place from 0.
+    TxnError {
+        "OpIndex" place: u64,
+        "What" reason: String,
+    }
+}
+
+from_field! {
+    TxnOperation<'_> => |field| match field.node.value {
+        // Skipping it would shift the places in errors.
+        Value::Null => field.refuse("expected an object, got null"),
+        _ => field.object(operation),
+    },
+}
+
+fn operation(fields: &mut Fields<'_>) -> TxnOperation<'static> {
+    TxnOperation {
+        key: fields.object("KV", |fields| {
+            fields.skip(&["Namespace", "Partition"]);
+            KeyOperation {
+                verb: fields.get("Verb"),
+                entry: KeyRecord {
+                    key: fields.get("Key"),
+                    value: fields.get("Value"),
+                    flags: fields.get("Flags"),
+                    modify_index: fields.get("Index"),
+                    session: fields.get("Session"),
+                    ..KeyRecord::default()
+                },
+            }
+        }),
+        node: fields.object("Node", |fields| {
+            let (verb, node) = (fields.get("Verb"), fields.get("Node"));
+            Box::new(NodeOperation { verb, node })
+        }),
+        service: fields.object("Service", |fields| {
+            Box::new(ServiceOperation {
+                verb: fields.get("Verb"),
+                node: fields.get("Node"),
+                service: fields.get("Service"),
+            })
+        }),
+        check: fields.object("Check", |fields| {
+            let (verb, check) = (fields.get("Verb"), fields.get("Check"));
+            Box::new(CheckOperation { verb, check })
+        }),
+    }
+}
+
+impl TxnOperation<'_> {
+    /// Whether it may change the state.
+    pub fn writes(&self) -> bool {
+        let verbs = [
+            self.key.as_ref().map(|it| &it.verb),
+            self.node.as_ref().map(|it| &it.verb),
+            self.service.as_ref().map(|it| &it.verb),
+            self.check.as_ref().map(|it| &it.verb),
+        ];
+        let mut verbs = verbs.into_iter().flatten();
+        verbs.any(|verb| verb.parse().is_ok_and(Verb::writes))
+    }
+
+    /// Gives the step, or the reason why this is none.
+    pub(super) fn validate(self) -> Result<Step, String> {
+        let (mut put, mut name) = (RegisterRequest::default(), DeregisterRequest::default());
+        let (kind, verb, index) = match (self.key, self.node, self.service, self.check) {
+            (Some(KeyOperation { verb, entry }), None, None, None) => {
+                let verb = verb
+                    .parse()
+                    .map_err(|_| format!("unknown KV verb {verb:?}"))?;
+                return entry
+                    .operation(verb)
+                    .map(Step::Key)
+                    .map_err(|it| it.to_string());
+            }
+            (None, Some(operation), None, None) => {
+                let NodeOperation { verb, node } = *operation;
+                (put.id, put.node, put.address) = (node.id, node.node, node.address);
+                (put.tagged_addresses, put.node_meta) = (node.tagged_addresses, node.meta);
+                ("Node", verb, node.modify_index)
+            }
+            (None, None, Some(operation), None) => {
+                let ServiceOperation {
+                    verb,
+                    node,
+                    service,
+                } = *operation;
+                name.service_id = id_or_name(&service.id, &service.service, "service")?;
+                let index = service.modify_index;
+                (put.node, put.service, put.skip_node_update) = (node, Some(service), true);
+                ("Service", verb, index)
+            }
+            (None, None, None, Some(operation)) => {
+                let CheckOperation { verb, check } = *operation;
+                name.check_id = id_or_name(&check.id, &check.name, "check")?;
+                let (index, node) = (check.modify_index, check.node.clone());
+                (put.node, put.check, put.skip_node_update) = (node, Some(check), true);
+                ("Check", verb, index)
+            }
+            _ => return Err("an operation must have one of KV, Node, Service and Check".to_owned()),
+        };
+        let Ok(known @ (Verb::Get | Verb::Set | Verb::Cas | Verb::Delete | Verb::DeleteCas)) =
+            verb.parse()
+        else {
+            return Err(format!("unknown {kind} verb {verb:?}"));
+        };
+        name.node.clone_from(&put.node);
+        let registration = known.sets().then(|| put.validate()).transpose();
+        Ok(Step::Catalog(Box::new(CatalogStep {
+            verb: known,
+            entry: name.validate().map_err(|it| it.to_string())?.1,
+            index: Index(index),
+            registration: registration.map_err(|it| it.to_string())?.map(|it| it.1),
+        })))
+    }
+}
+
+/// Gives the id of a service or check. Without any, the operation would name the node.
+fn id_or_name<'a>(id: &Text<'a>, name: &Text<'a>, kind: &str) -> Result<Text<'a>, String> {
+    let text = [id, name].into_iter().find(|text| !text.is_empty());
+    text.cloned()
+        .ok_or_else(|| format!("Must provide {kind} ID"))
+}
+
+impl<'a> TxnResult<'a> {
+    /// Lists the rows of one step's result.
+    pub(super) fn all_of(found: &'a Found, datacenter: &'a Datacenter) -> Vec<Self> {
+        let key = |row| Self {
+            key: Some(KeyRecord::new(row)),
+            ..Self::default()
+        };
+        match found {
+            Found::Key(name, row) => vec![key((&**name, row))],
+            Found::Tree(prefix, entries) => entries.list(prefix).map(key).collect(),
+            Found::Catalog(entry, node) => {
+                Vec::from_iter(Self::of_catalog(entry, node, datacenter))
+            }
+        }
+    }
+
+    fn of_catalog(
+        entry: &Deregistration,
+        node: &'a NodeEntry,
+        datacenter: &'a Datacenter,
+    ) -> Option<Self> {
+        let mut row = Self::default();
+        match entry {
+            Deregistration::Node(_) => row.node = Some(Node::new(node, datacenter).into()),
+            Deregistration::Service(_, id) => {
+                row.service = Some(NodeService::new(node.instance(id)?).into());
+            }
+            Deregistration::Check(_, id) => {
+                let check = node.check(id)?;
+                let owner = node.owner_of(check).map(Arc::as_ref);
+                row.check = Some(HealthCheck::new(node, check, owner).into());
+            }
+        }
+        Some(row)
+    }
+}

@@ -1,0 +1,287 @@
+//! Carries out calls on a server: waits for freshness and for changes, and commits commands.
+
+use std::any::{Any, TypeId};
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::Poll;
+use std::time::Duration;
+
+use rand::RngExt;
+
+use herald_base::clock;
+use herald_gossip::membership::Membership;
+use herald_gossip::pool::Pool;
+use herald_raft::{FreshError, Raft};
+use herald_store::{Command, Operation, Outcome, Reader, Reply, Scope, State, Watcher, failover};
+use herald_types::{Consistency, Datacenter, Index, RequestContext};
+
+use super::capacity::Capacity;
+use super::config::Config;
+use super::datacenters::{Wan, in_order};
+use super::error::{MethodError, RemoteError};
+use super::forward::Remote;
+use super::wire::QueryMeta;
+
+/// What is said of the last contact where there was none: the longest time that agents can read.
+const NEVER: Duration = Duration::from_nanos(i64::MAX.unsigned_abs());
+
+/// Longest wait of a read whose index is beyond the newest one.
+pub(super) const AHEAD_WAIT: Duration = Duration::from_secs(1);
+
+/// Longest wait of a stale read at a server without a leader, before jitter of as much again. Its
+/// caller may then find a server that sees changes.
+const LEADERLESS_WAIT: Duration = Duration::from_secs(10);
+
+/// Longest wait for the answer of the leader, as for a command in the log.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The parts of a server that methods work with.
+#[derive(Clone, Debug)]
+pub struct Server {
+    pub(super) config: Arc<Config>,
+    pub(super) reader: Reader,
+    pub(super) raft: Raft,
+    /// `None` where the API runs without gossip.
+    pub(super) membership: Option<Membership>,
+    /// The other servers; `None` where the API runs without the agent RPC.
+    pub(super) others: Option<Remote>,
+    /// The other datacenters; `None` outside the WAN pool.
+    pub(super) across: Option<Arc<Wan>>,
+    pub(super) capacity: Arc<Capacity>,
+    /// Newest kind of operation that all servers can apply.
+    pub(super) newest_kind: Arc<AtomicU16>,
+    /// See [`Server::unreplicated`].
+    pub(super) unreplicated: Arc<Mutex<HashMap<TypeId, Arc<dyn Any + Send + Sync>>>>,
+}
+
+/// The index of an answer, and how fresh it is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReadMeta {
+    /// Last index that changed what the read can see; at least 1.
+    pub index: Index,
+    /// Whether the server knew a leader.
+    pub known_leader: bool,
+    /// Time since the server last heard from the leader; zero on the leader.
+    pub last_contact: Duration,
+    /// How old the answer may be, if it was in the agent's cache.
+    pub cache_age: Option<Duration>,
+}
+
+impl ReadMeta {
+    /// That of an answer from a server that has no state, and has never heard from a leader.
+    pub const UNHEARD: Self = Self {
+        index: Index(1),
+        known_leader: false,
+        last_contact: NEVER,
+        cache_age: None,
+    };
+}
+
+impl Server {
+    /// Gives this server's one `T`. A group of methods keeps there what is not replicated, such as
+    /// writes that wait for a batch.
+    pub(super) fn unreplicated<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
+        let mut all = self.unreplicated.lock().expect("no holder panics");
+        let value = all
+            .entry(TypeId::of::<T>())
+            .or_insert_with(|| Arc::<T>::default());
+        Arc::clone(value).downcast().expect("its type is its key")
+    }
+
+    /// Gives the WAN pool, if this server is in one.
+    pub(super) fn wan(&self) -> Option<&Pool> {
+        self.membership.as_ref()?.wan.as_ref()
+    }
+
+    /// Gives the servers of another datacenter.
+    pub(super) fn remote(&self, datacenter: &Datacenter) -> Result<Arc<Remote>, MethodError> {
+        let wan = self
+            .across
+            .as_ref()
+            .ok_or(MethodError::NoPathToDatacenter)?;
+        wan.remote(datacenter)
+    }
+
+    /// Lists the known datacenters: the local one, then by the median round-trip time to their servers,
+    /// and at a similar one by name. Servers that failed still count; those that left do not.
+    pub(super) fn datacenters(&self) -> Vec<Datacenter> {
+        let local = self.config.datacenter.clone();
+        let Some(pool) = self.wan() else {
+            return vec![local];
+        };
+        in_order(local, &pool.members(), |name| pool.round_trip(name))
+    }
+
+    /// Gives the state once the index of `scopes` is above `context.index`, or the wait is over.
+    ///
+    /// An index beyond the newest one is from before the state was made anew. That is answered at the
+    /// next change or after a second, so that its client begins again.
+    ///
+    /// # Errors
+    /// [`FreshError::NoLeader`] within 2 s of this server losing the leader, unless the read is stale:
+    /// that one is answered then, without a known leader. Safe to retry.
+    pub(super) async fn long_poll(
+        &self,
+        context: &RequestContext,
+        scopes: &[Scope],
+    ) -> Result<(Arc<State>, ReadMeta), FreshError> {
+        let mut meta = self.refresh(context.consistency).await?;
+        let (begin, mut wait) = (clock::now(), self.config.jittered_wait(context));
+        if !meta.known_leader {
+            wait = wait.min(LEADERLESS_WAIT.mul_f64(rand::rng().random_range(1.0..2.0)));
+        }
+        let mut seen = context.index.filter(|index| *index > Index::ZERO);
+        loop {
+            // Register before loading the state, so that no change falls between.
+            let watched = scopes.iter().filter(|_| seen.is_some());
+            let mut watchers: Vec<_> = watched.map(|scope| self.reader.watch(scope)).collect();
+            let state = self.reader.state();
+            let indexes = scopes.iter().map(|scope| state.index_of(scope));
+            let index = indexes.max().unwrap_or(Index(1));
+            let Some(last) = seen.filter(|last| index <= *last) else {
+                return Ok((state, ReadMeta { index, ..meta }));
+            };
+            // Release the state while waiting, or a long poll keeps an old version in memory.
+            drop(state);
+            let is_ahead = || last > self.reader.applied().max(Index(1));
+            let was_ahead = is_ahead();
+            let limit = if was_ahead { AHEAD_WAIT } else { wait };
+            let deadline = begin + wait.min(limit);
+            let is_over = tokio::select! {
+                biased;
+                changed = tokio::time::timeout_at(deadline, any_changed(&mut watchers)) => {
+                    // A server that was only behind may have caught up meanwhile: it waits on.
+                    if was_ahead { is_ahead() } else { changed.is_err() }
+                }
+                // A partitioned server sees no more writes. Lock holders rely on this read to learn
+                // that their lock is gone, so it must end rather than wait.
+                () = self.raft.leader_lost(), if meta.known_leader => true,
+            };
+            if is_over {
+                // An answer after a long wait must be as fresh as an immediate one.
+                meta = self.refresh(context.consistency).await?;
+                seen = None;
+            }
+        }
+    }
+
+    /// Applies `operations` atomically. Once this returns, this server's DNS and HTTP show them.
+    pub(super) async fn commit(
+        &self,
+        context: &RequestContext,
+        operations: Vec<impl Into<Operation>>,
+    ) -> Result<(Index, Vec<Reply>), MethodError> {
+        let newest = self.newest_kind.load(Ordering::Relaxed);
+        let command = Command::new(rand::rng().random(), operations);
+        let mut command = failover::with_policies(command).fit(newest)?;
+        let entering = self.capacity.admit(&self.reader, &mut command.operations)?;
+        match self.raft.propose_with(context, command, entering).await? {
+            Outcome::Applied { index, replies } => Ok((index, replies)),
+            Outcome::Refused(refusal) => Err(refusal.into()),
+        }
+    }
+
+    /// Commits as [`Server::commit`] does, but only while this server leads: the command is not handed on.
+    pub(super) async fn commit_as_leader(
+        &self,
+        context: &RequestContext,
+        operations: Vec<Operation>,
+    ) -> Result<(Index, Vec<Reply>), MethodError> {
+        let context = RequestContext {
+            leader_only: true,
+            ..context.clone()
+        };
+        self.commit(&context, operations).await
+    }
+
+    /// Has the leader answer a call that needs its memory. Gives `None` if this server leads.
+    ///
+    /// # Errors
+    /// There is no leader, or its answer is an error. After a broken call it may have acted.
+    pub(super) async fn ask_leader(
+        &self,
+        context: &RequestContext,
+        method: &str,
+        request: impl FnOnce() -> Vec<u8>,
+    ) -> Result<Option<Vec<u8>>, MethodError> {
+        // This waits out an election, and finds out that a leader has been deposed.
+        self.raft.fresh(Consistency::Default).await?;
+        let status = self.raft.status();
+        if status.leads() {
+            return Ok(None);
+        }
+        let (Some(others), Some(leader)) = (&self.others, status.leader_address) else {
+            return Err(FreshError::NoLeader.into());
+        };
+        let context = RequestContext {
+            deadline: context.deadline.or(Some(LEADER_TIMEOUT)),
+            ..context.clone()
+        };
+        let answer = others.read_at(leader, &context, method, &request()).await;
+        answer.map(Some).map_err(|error| match error {
+            // The status must not depend on which server was asked.
+            MethodError::Remote(RemoteError::Full(text)) => MethodError::TooMany(text),
+            error => error,
+        })
+    }
+
+    /// Waits until this server's state is as fresh as `consistency` demands.
+    pub(super) async fn refresh(&self, consistency: Consistency) -> Result<ReadMeta, FreshError> {
+        let mut meta = ReadMeta {
+            index: Index(1),
+            known_leader: true,
+            last_contact: Duration::ZERO,
+            cache_age: None,
+        };
+        let status = self.raft.status();
+        if consistency != Consistency::Stale {
+            self.raft.fresh(consistency).await?;
+        } else if status.has_state(self.raft.id()) {
+            meta.known_leader = status.leader.is_some() && !status.leader_lost;
+            meta.last_contact = status.last_contact(clock::now()).unwrap_or(NEVER);
+        } else {
+            // An empty state that the cluster never had is not even stale.
+            self.raft.fresh(Consistency::Default).await?;
+        }
+        Ok(meta)
+    }
+}
+
+impl From<QueryMeta<'_>> for ReadMeta {
+    fn from(meta: QueryMeta<'_>) -> Self {
+        Self {
+            // Clients take 0 for "no index" and would never block.
+            index: Index(meta.index.max(1)),
+            known_leader: meta.known_leader,
+            last_contact: Duration::from_nanos(meta.last_contact.try_into().unwrap_or(0)),
+            cache_age: None,
+        }
+    }
+}
+
+impl From<ReadMeta> for QueryMeta<'_> {
+    fn from(meta: ReadMeta) -> Self {
+        Self {
+            index: meta.index.0,
+            known_leader: meta.known_leader,
+            last_contact: meta.last_contact.as_nanos().try_into().unwrap_or(i64::MAX),
+            ..Self::default()
+        }
+    }
+}
+
+/// Waits until one of the watchers sees a change.
+async fn any_changed(watchers: &mut [Watcher]) {
+    let changes = watchers.iter_mut();
+    let mut changes: Vec<_> = changes.map(|watcher| Box::pin(watcher.changed())).collect();
+    std::future::poll_fn(|context| {
+        for change in &mut changes {
+            if change.as_mut().poll(context).is_ready() {
+                return Poll::Ready(());
+            }
+        }
+        Poll::Pending
+    })
+    .await;
+}

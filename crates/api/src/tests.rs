@@ -1,0 +1,373 @@
+//! Reads that wait, and writes that are seen once they are acknowledged.
+
+use std::net::Ipv4Addr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use herald_base::clock;
+use herald_base::metrics::Metrics;
+use herald_base::task::Tasks;
+use herald_raft as raft;
+use herald_store::catalog::{Deregistration, Operation, Registration};
+use herald_store::{Reader, open_server};
+use herald_types::{
+    Address, Consistency, Index, Meta, Node, RequestContext, Service, ServiceName, Weights,
+};
+
+use super::answer::Answer;
+use super::methods::health::ServiceNodes;
+use super::server::AHEAD_WAIT;
+use super::wire::ServiceRequest;
+use super::*;
+
+const WAIT: Duration = Duration::from_secs(160);
+
+async fn api(tasks: &Tasks) -> Api {
+    let (writer, reader) = open_server();
+    let metrics = Metrics::new();
+    let proposer = raft::alone(writer, &metrics, tasks).await;
+    let config = Config {
+        datacenter: "dc1".parse().unwrap(),
+        address: (Ipv4Addr::LOCALHOST, 8300).into(),
+        wait_default: Duration::from_secs(300),
+        wait_max: Duration::from_secs(600),
+        translate_wan_addrs: false,
+        limits: crate::Limits::default(),
+    };
+    Api::new(config, reader, proposer)
+}
+
+fn register(service: &str, port: u16) -> Vec<Operation> {
+    let node = Node {
+        id: None,
+        name: "n1".parse().unwrap(),
+        address: Address::from_text("10.0.0.1"),
+        tagged_addresses: std::collections::BTreeMap::new(),
+        meta: Meta::default(),
+    };
+    let service = Service {
+        id: service.parse().unwrap(),
+        name: service.parse().unwrap(),
+        tags: Arc::new([]),
+        address: Address::None,
+        port,
+        meta: Meta::default(),
+        weights: Weights::default(),
+        enable_tag_override: false,
+        tagged_addresses: None,
+        rest: None,
+    };
+    vec![Operation::Register(Box::new(Registration {
+        node,
+        skip_node_update: false,
+        service: Some(service),
+        checks: Vec::new(),
+    }))]
+}
+
+/// Adds a check of `service` to a registration.
+fn add_check(operations: &mut [Operation], id: &str, service: &str) {
+    if let Some(Operation::Register(registration)) = operations.first_mut() {
+        registration.checks.push(herald_types::Check {
+            id: id.parse().unwrap(),
+            name: "".into(),
+            status: herald_types::Status::Passing,
+            notes: "".into(),
+            output: "".into(),
+            service_id: Some(service.parse().unwrap()),
+            check_type: herald_types::CheckType::Unknown,
+            definition: None,
+            rest: None,
+        });
+    }
+}
+
+/// Reads the health of `web`.
+async fn read_web(
+    api: &Api,
+    context: &RequestContext,
+) -> Result<Answer<ServiceNodes>, MethodError> {
+    let request = ServiceRequest {
+        service_name: "web".into(),
+        ..ServiceRequest::default()
+    };
+    api.read(context, &request).await
+}
+
+fn blocking(index: Index) -> RequestContext {
+    RequestContext {
+        index: Some(index),
+        wait: Some(WAIT),
+        // It watches from its first moment on, and waits for no other thread before.
+        consistency: Consistency::Stale,
+        ..RequestContext::default()
+    }
+}
+
+async fn write(api: &Api, operations: Vec<Operation>) -> Index {
+    let context = RequestContext::default();
+    api.apply(&context, operations).await.unwrap()
+}
+
+/// Whether `read` is still waiting after everything that is ready has run.
+macro_rules! still_waits {
+    ($read:expr) => {
+        tokio::time::timeout(Duration::from_millis(1), $read)
+            .await
+            .is_err()
+    };
+}
+
+#[tokio::test]
+async fn what_was_acknowledged_is_seen_everywhere() {
+    let tasks = Tasks::new();
+    let api = api(&tasks).await;
+    let web: ServiceName = "web".parse().unwrap();
+    for port in 1..200 {
+        let index = write(&api, register("web", port)).await;
+        let reader = api.reader();
+        assert_eq!(reader.applied(), index);
+        let state = reader.state();
+        let instance = state
+            .catalog
+            .service(&web)
+            .unwrap()
+            .instances()
+            .next()
+            .unwrap();
+        assert_eq!(
+            (instance.service.port, instance.modify_index),
+            (port, index)
+        );
+        let slot = reader.dns().service(b"web").unwrap();
+        let view = slot.load().clone().unwrap();
+        assert_eq!(view.all.eligible(false).instances()[0].port, port);
+    }
+    assert!(tasks.stop(Duration::from_secs(10)).await);
+}
+
+#[tokio::test]
+async fn a_full_catalog_takes_nothing_new_but_updates_and_removals() {
+    let tasks = Tasks::new();
+    let api = api(&tasks).await;
+    write(&api, register("web", 1)).await;
+    api.capacity().catalog.set_octets_max(1);
+    let refused = async |operations| {
+        let context = RequestContext::default();
+        let error = api.apply(&context, operations).await.unwrap_err();
+        assert!(error.is_refusal() && error.is_full(), "{error}");
+        // A client agent has the text alone.
+        let told = MethodError::from_server(&error.to_string());
+        assert!(told.is_full());
+        error.to_string()
+    };
+    let text = refused(register("db", 1)).await;
+    assert!(
+        text.starts_with("failed inserting service \"db\": "),
+        "{text}"
+    );
+    assert!(
+        text.ends_with("at most 1 are allowed (limits.catalog_octets_max)"),
+        "{text}"
+    );
+    let mut checked = register("web", 1);
+    add_check(&mut checked, "c", "web");
+    let text = refused(checked).await;
+    assert!(text.starts_with("failed inserting check \"c\": "), "{text}");
+    write(&api, register("web", 2)).await;
+    let mut maintained = register("web", 2);
+    add_check(&mut maintained, "_service_maintenance:web", "web");
+    write(&api, maintained).await;
+    let node = "n1".parse().unwrap();
+    write(
+        &api,
+        vec![Operation::Deregister(Deregistration::Node(node))],
+    )
+    .await;
+    assert_eq!(api.reader().catalog().octets(), 0);
+    let text = refused(register("web", 1)).await;
+    assert!(text.starts_with("failed inserting node \"n1\": "), "{text}");
+    api.capacity().catalog.set_octets_max(0);
+    write(&api, register("db", 1)).await;
+    assert!(tasks.stop(Duration::from_secs(10)).await);
+}
+
+#[tokio::test]
+async fn a_refused_write_says_why() {
+    let tasks = Tasks::new();
+    let api = api(&tasks).await;
+    let mut operations = register("web", 1);
+    add_check(&mut operations, "c", "other");
+    let context = RequestContext::default();
+    let refused = api.apply(&context, operations).await;
+    assert!(matches!(refused, Err(MethodError::Refused(_))));
+    assert_eq!(api.reader().catalog().nodes().count(), 0);
+}
+
+#[tokio::test]
+async fn another_datacenter_is_not_reached() {
+    let tasks = Tasks::new();
+    let api = api(&tasks).await;
+    let context = RequestContext {
+        datacenter: Some("dc2".parse().unwrap()),
+        ..RequestContext::default()
+    };
+    let read = read_web(&api, &context).await;
+    assert_eq!(read.err().unwrap(), MethodError::NoPathToDatacenter);
+    let write = api.apply(&context, register("web", 1)).await;
+    assert_eq!(write.unwrap_err(), MethodError::NoPathToDatacenter);
+}
+
+#[tokio::test]
+async fn a_read_without_an_index_does_not_wait() {
+    let tasks = Tasks::new();
+    let api = api(&tasks).await;
+    for index in [None, Some(Index::ZERO)] {
+        let context = RequestContext {
+            index,
+            ..RequestContext::default()
+        };
+        let answer = read_web(&api, &context).await.unwrap();
+        assert_eq!(answer.meta.index, Index(1));
+    }
+}
+
+#[tokio::test]
+async fn a_waiting_read_wakes_for_its_key_alone() {
+    let tasks = Tasks::new();
+    let api = api(&tasks).await;
+    let index = write(&api, register("web", 1)).await;
+    let context = blocking(index);
+    let mut read = pin!(read_web(&api, &context));
+    assert!(still_waits!(&mut read));
+    write(&api, register("db", 1)).await;
+    write(&api, register("web", 1)).await;
+    assert!(still_waits!(&mut read));
+    let changed = write(&api, register("web", 2)).await;
+    let answer = read.await.unwrap();
+    assert_eq!(answer.meta.index, changed);
+    let port = answer.encode_now(|mut rows| Some(rows.next()?.service?.port));
+    assert_eq!(port, Ok(Some(2)));
+}
+
+#[tokio::test]
+async fn a_change_since_the_index_is_answered_at_once() {
+    let tasks = Tasks::new();
+    let api = api(&tasks).await;
+    let first = write(&api, register("web", 1)).await;
+    let second = write(&api, register("web", 2)).await;
+    let answer = read_web(&api, &blocking(first)).await;
+    assert_eq!(answer.unwrap().meta.index, second);
+}
+
+#[tokio::test]
+async fn a_service_that_appears_and_goes_wakes_its_readers() {
+    let tasks = Tasks::new();
+    let api = api(&tasks).await;
+    write(&api, register("other", 1)).await;
+    let missing = read_web(&api, &RequestContext::default()).await;
+    let context = blocking(missing.unwrap().meta.index);
+    let mut read = pin!(read_web(&api, &context));
+    assert!(still_waits!(&mut read));
+    write(&api, register("other", 2)).await;
+    assert!(still_waits!(&mut read));
+    let appeared = write(&api, register("web", 1)).await;
+    assert_eq!(read.await.unwrap().meta.index, appeared);
+    let context = blocking(appeared);
+    let mut read = pin!(read_web(&api, &context));
+    assert!(still_waits!(&mut read));
+    let (node, id) = ("n1".parse().unwrap(), "web".parse().unwrap());
+    let deregister = Operation::Deregister(Deregistration::Service(node, id));
+    let gone = write(&api, vec![deregister]).await;
+    assert_eq!(read.await.unwrap().meta.index, gone);
+}
+
+mod waits {
+    use super::*;
+
+    /// How long a read with `context` takes when nothing changes, and its index.
+    async fn time(context: RequestContext) -> (Duration, Index) {
+        let tasks = Tasks::new();
+        let api = api(&tasks).await;
+        // Time stands still and jumps only when all tasks wait, so the write is not on that clock.
+        let start = clock::now();
+        let answer = read_web(&api, &context).await.unwrap();
+        (clock::now() - start, answer.meta.index)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_wait_that_passes_answers_the_same_index() {
+        for _ in 0..20 {
+            let (took, index) = time(blocking(Index(1))).await;
+            assert!((WAIT..=WAIT * 17 / 16 + Duration::from_millis(1)).contains(&took));
+            assert_eq!(index, Index(1));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_index_beyond_the_newest_is_answered_with_a_smaller_one_after_a_second() {
+        let (took, index) = time(blocking(Index(1_000))).await;
+        assert!((AHEAD_WAIT..AHEAD_WAIT * 2).contains(&took), "{took:?}");
+        assert_eq!(index, Index(1));
+        // A shorter wait is over before.
+        let short = RequestContext {
+            wait: Some(Duration::from_millis(100)),
+            ..blocking(Index(1_000))
+        };
+        assert!(time(short).await.0 < Duration::from_millis(200));
+    }
+
+    #[tokio::test]
+    async fn an_index_beyond_the_newest_is_answered_at_the_next_change() {
+        let tasks = Tasks::new();
+        let api = api(&tasks).await;
+        write(&api, register("web", 1)).await;
+        let context = blocking(Index(1_000));
+        let mut read = pin!(read_web(&api, &context));
+        assert!(still_waits!(&mut read));
+        let changed = write(&api, register("web", 2)).await;
+        assert_eq!(read.await.unwrap().meta.index, changed);
+    }
+
+    #[tokio::test]
+    async fn a_read_that_was_ahead_of_a_server_which_catches_up_waits_on() {
+        let tasks = Tasks::new();
+        let api = api(&tasks).await;
+        let known = write(&api, register("web", 1)).await;
+        // The client has seen the next change at another server.
+        let context = blocking(Index(known.0 + 1));
+        let mut read = pin!(read_web(&api, &context));
+        assert!(still_waits!(&mut read));
+        write(&api, register("web", 2)).await;
+        assert!(still_waits!(&mut read));
+        let changed = write(&api, register("web", 3)).await;
+        assert_eq!(read.await.unwrap().meta.index, changed);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn no_wait_and_a_zero_wait_are_the_default_and_a_long_one_is_cut() {
+        for (wait, expected) in [(None, 300), (Some(0), 300), (Some(9_999), 600)] {
+            let context = RequestContext {
+                wait: wait.map(Duration::from_secs),
+                ..blocking(Index(1))
+            };
+            let (took, _) = time(context).await;
+            let expected = Duration::from_secs(expected);
+            assert!((expected..=expected * 17 / 16 + Duration::from_millis(1)).contains(&took));
+        }
+    }
+}
+
+impl Api {
+    /// Makes the API of a client agent that knows no server.
+    pub fn client(config: Config) -> Self {
+        let pools = herald_rpc::PoolConfig::default();
+        Self::through(config, Servers::new(&pools, &Metrics::new(), &Tasks::new()))
+    }
+
+    /// Reads a server's state past the authorizer.
+    pub fn reader(&self) -> &Reader {
+        &self.server().unwrap().reader
+    }
+}

@@ -1,0 +1,336 @@
+//! Reads registrations from JSON into the records of the agent RPC, so that both are validated alike.
+
+use std::time::Duration;
+
+use serde_json::Value;
+
+use herald_base::document::headers;
+use herald_base::document::{Dialect, Field, Fields, FromField, from_field};
+use herald_base::msgpack::{Reader, Writer};
+use herald_types::Address;
+
+use super::value::is_zero_value;
+use super::{
+    Blob, DeregisterRequest, Expose, HealthCheck, HealthCheckDefinition, Locality, Map,
+    MeshGateway, Node, NodeService, Part, Proxy, Raw, RegisterRequest, ServiceAddress,
+    ServiceConnect, Text, Weights, json,
+};
+
+/// Fields that clients send back as they have read them, on every level; herald has no use for them.
+const UNUSED: [&str; 6] = [
+    "CreateIndex",
+    "ModifyIndex",
+    "Namespace",
+    "Partition",
+    "PeerName",
+    "Token",
+];
+
+/// Fields of a check's definition that the catalog does not show.
+const UNUSED_OF_DEFINITION: [&str; 21] = [
+    "AliasNode",
+    "AliasService",
+    "Body",
+    "DeregisterCriticalServiceAfterDuration",
+    "DisableRedirects",
+    "DockerContainerID",
+    "GRPC",
+    "GRPCUseTLS",
+    "H2PING",
+    "H2PingUseTLS",
+    "IntervalDuration",
+    "OSService",
+    "OutputMaxSize",
+    "ScriptArgs",
+    "SessionName",
+    "Shell",
+    "TCPUseTLS",
+    "TLSServerName",
+    "TTL",
+    "TimeoutDuration",
+    "UDP",
+];
+
+impl RegisterRequest<'_> {
+    /// Reads the body of `/v1/catalog/register`.
+    pub fn from_fields(fields: &mut Fields<'_>) -> Self {
+        fields.skip(&UNUSED);
+        fields.skip(&["Locality"]);
+        Self {
+            check: fields.get("Check"),
+            checks: fields.get("Checks"),
+            datacenter: fields.get("Datacenter"),
+            id: fields.get("ID"),
+            node: fields.get("Node"),
+            address: fields.with("Address", address),
+            tagged_addresses: Some(fields.with("TaggedAddresses", |it| it.map(address)).into()),
+            node_meta: fields.get("NodeMeta"),
+            skip_node_update: fields.get("SkipNodeUpdate"),
+            service: fields.get("Service"),
+            ..Self::default()
+        }
+    }
+}
+
+impl DeregisterRequest<'_> {
+    /// Reads the body of `/v1/catalog/deregister`.
+    pub fn from_fields(fields: &mut Fields<'_>) -> Self {
+        Self {
+            datacenter: fields.get("Datacenter"),
+            node: fields.get("Node"),
+            service_id: fields.get("ServiceID"),
+            check_id: fields.get("CheckID"),
+            ..Self::default()
+        }
+    }
+}
+
+impl NodeService<'_> {
+    /// Reads a service of any body, file or journal. Its name stands under the key `name`.
+    pub fn from_fields(fields: &mut Fields<'_>, name: &'static str) -> Self {
+        Self {
+            id: fields.get("ID"),
+            service: fields.get(name),
+            tags: fields.get("Tags"),
+            address: fields.with("Address", address),
+            port: port(fields).into(),
+            meta: fields.get("Meta"),
+            weights: fields.get("Weights"),
+            enable_tag_override: fields.get("EnableTagOverride"),
+            tagged_addresses: fields.get("TaggedAddresses"),
+            ..Self::default()
+        }
+    }
+
+    /// Adds the fields of a body that herald keeps only to give them back.
+    pub fn with_extras(self, fields: &mut Fields<'_>) -> Self {
+        Self {
+            connect: fields.get("Connect"),
+            kind: fields.get("Kind"),
+            socket_path: fields.get("SocketPath"),
+            locality: fields.get("Locality"),
+            proxy: fields.get("Proxy"),
+            ..self
+        }
+    }
+}
+
+from_field! {
+    Raw<'_> => |field| raw(field, &field.node.to_json()),
+    Part<'_> => |field| field.get().and_then(part),
+    Blob<'_> => |field| field.parse("base64", |text| {
+        let octets = data_encoding::BASE64_MIME.decode(text.as_bytes());
+        octets.map(|it| Self(it.into())).map_err(|error| format!("not base64: {error}"))
+    }),
+    Node<'_> => |field| field.object(node),
+    NodeService<'_> => |field| field.object(service),
+    HealthCheck<'_> => |field| field.object(check),
+    HealthCheckDefinition<'_> => |field| field.object(definition),
+    Proxy<'_> => |field| field.object(proxy),
+    ServiceAddress<'_> => |field| field.object(|fields| Self {
+        address: fields.with("Address", address),
+        port: fields.get::<u16>("Port").into(),
+    }),
+    Weights => |field| field.object(|fields| {
+        // As in Consul, a missing weight is 1 in a file and 0 in a body.
+        let missing = i64::from(fields.dialect() == Dialect::File);
+        let mut weight = |name| fields.get::<Option<_>>(name).unwrap_or(missing);
+        Self { passing: weight("Passing"), warning: weight("Warning") }
+    }),
+    ServiceConnect<'_> => |field| field.object(|fields| {
+        // A sidecar is a service of its own, which herald does not add.
+        fields.skip(&["SidecarService", "PeerMeta"]);
+        Self { native: fields.get("Native"), ..Self::default() }
+    }),
+    Locality<'_> => |field| field.object(|fields| Self {
+        region: fields.get("Region"),
+        zone: fields.get("Zone"),
+    }),
+    Expose<'_> => |field| field.object(|fields| Self {
+        checks: fields.get("Checks"),
+        paths: fields.get("Paths"),
+    }),
+    MeshGateway<'_> => |field| field.object(|fields| Self { mode: fields.get("Mode") }),
+}
+
+impl<T: FromField> FromField for Map<'_, T> {
+    fn from_field(field: &mut Field<'_>) -> Option<Self> {
+        field.map(T::from_field).map(Self::from)
+    }
+}
+
+impl<T> From<Vec<(String, T)>> for Map<'_, T> {
+    fn from(pairs: Vec<(String, T)>) -> Self {
+        let pairs = pairs.into_iter();
+        Self(pairs.map(|(key, value)| (key.into(), value)).collect())
+    }
+}
+
+/// Reads a service's `Port`. Without one, the default among its named `Ports` counts, or else the first.
+fn port(fields: &mut Fields<'_>) -> u16 {
+    let port: u16 = fields.get("Port");
+    let named: Vec<(bool, u16)> = fields.with("Ports", |ports| {
+        ports.several(|named| {
+            named.object(|fields| {
+                fields.get::<String>("Name");
+                (fields.get("Default"), fields.get("Port"))
+            })
+        })
+    });
+    let default = named.iter().find(|(is_default, _)| *is_default);
+    let default = default.or(named.first()).filter(|_| port == 0);
+    default.map_or(port, |(_, port)| *port)
+}
+
+/// Reads the index that a transaction compares. It must come before [`UNUSED`] is skipped.
+fn modify_index(fields: &mut Fields<'_>) -> u64 {
+    fields.get("ModifyIndex")
+}
+
+fn node(fields: &mut Fields<'_>) -> Node<'static> {
+    let modify_index = modify_index(fields);
+    fields.skip(&UNUSED);
+    fields.skip(&["Datacenter", "Locality"]);
+    Node {
+        id: fields.get("ID"),
+        node: fields.get("Node"),
+        address: fields.with("Address", address),
+        tagged_addresses: Some(fields.with("TaggedAddresses", |it| it.map(address)).into()),
+        meta: fields.get("Meta"),
+        modify_index,
+        ..Node::default()
+    }
+}
+
+fn service(fields: &mut Fields<'_>) -> NodeService<'static> {
+    let modify_index = modify_index(fields);
+    fields.skip(&UNUSED);
+    fields.skip(&["ContentHash", "Datacenter"]);
+    fields.skip(&["LocallyRegisteredAsSidecar"]);
+    NodeService {
+        modify_index,
+        ..NodeService::from_fields(fields, "Service").with_extras(fields)
+    }
+}
+
+fn check(fields: &mut Fields<'_>) -> HealthCheck<'static> {
+    let modify_index = modify_index(fields);
+    fields.skip(&UNUSED);
+    fields.skip(&["ServiceName", "ServiceTags"]);
+    fields.skip(&["ExposedPort", "Interval", "Timeout", "Type"]);
+    HealthCheck {
+        node: fields.get("Node"),
+        id: fields.get("CheckID"),
+        name: fields.get("Name"),
+        status: fields.get("Status"),
+        notes: fields.get("Notes"),
+        output: fields.get("Output"),
+        service_id: fields.get("ServiceID"),
+        definition: fields.get("Definition"),
+        modify_index,
+        ..HealthCheck::default()
+    }
+}
+
+fn definition(fields: &mut Fields<'_>) -> HealthCheckDefinition<'static> {
+    fields.skip(&UNUSED);
+    fields.skip(&UNUSED_OF_DEFINITION);
+    let time = |it: &mut Field<'_>| it.filled()?.get::<Duration>()?.as_nanos().try_into().ok();
+    let header = fields.with("Header", headers);
+    HealthCheckDefinition {
+        header: (!header.is_empty()).then(|| header.into()),
+        interval: fields.with("Interval", time),
+        timeout: fields.with("Timeout", time),
+        deregister_critical_service_after: fields.with("DeregisterCriticalServiceAfter", time),
+        http: fields.get("HTTP"),
+        method: fields.get("Method"),
+        tls_skip_verify: fields.get("TLSSkipVerify"),
+        tcp: fields.get("TCP"),
+        ..HealthCheckDefinition::default()
+    }
+}
+
+fn proxy(fields: &mut Fields<'_>) -> Proxy<'static> {
+    Proxy {
+        destination_service_id: fields.get("DestinationServiceID"),
+        destination_service_name: fields.get("DestinationServiceName"),
+        local_service_address: fields.get("LocalServiceAddress"),
+        local_service_socket_path: fields.get("LocalServiceSocketPath"),
+        local_service_port: fields.get::<u16>("LocalServicePort").into(),
+        mode: fields.get("Mode"),
+        mutual_tls_mode: fields.get("MutualTLSMode"),
+        access_logs: fields.get("AccessLogs"),
+        config: fields.get("Config"),
+        envoy_extensions: fields.get("EnvoyExtensions"),
+        upstreams: fields.get("Upstreams"),
+        expose: fields.get("Expose"),
+        mesh_gateway: fields.get("MeshGateway"),
+        transparent: fields.with("TransparentProxy", |field| {
+            let known = field.object(|fields| {
+                let names = ["DialedDirectly", "OutboundListenerPort"].into_iter();
+                let pairs = names.filter_map(|it| Some((it, fields.take(it)?.node.to_json())));
+                pairs.collect()
+            })?;
+            raw(field, &known).and_then(part)
+        }),
+    }
+}
+
+fn address(field: &mut Field<'_>) -> Option<Text<'static>> {
+    Some(field.get::<Address>()?.to_string().into())
+}
+
+/// Encodes `value` in msgpack, unless it is nested too deeply to be read back.
+fn raw(field: &Field<'_>, value: &Value) -> Option<Raw<'static>> {
+    let mut octets = Vec::new();
+    json::write(value, &mut Writer::old(&mut octets));
+    field.accept(Reader::new(&octets).skip())?;
+    Some(Raw(octets.into()))
+}
+
+fn part(raw: Raw<'_>) -> Option<Part<'_>> {
+    (is_zero_value(&mut Reader::new(&raw.0)) == Ok(false)).then_some(Part(raw))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::wire::{decode, encode};
+    use herald_base::document;
+    use herald_store::catalog::Registration;
+
+    fn registration(service: &Value) -> Registration {
+        let body = json!({"Node": "n1", "Address": "10.0.0.1", "Service": service});
+        let body = document::json::parse_body(body.to_string().as_bytes()).unwrap();
+        let read = document::read(body, Dialect::LenientBody, RegisterRequest::from_fields);
+        read.unwrap().0.validate().unwrap().1
+    }
+
+    /// Else its agent would write it anew at every full sync.
+    #[test]
+    fn what_is_kept_is_the_same_after_its_way_to_a_server() {
+        let proxy = json!({"Config": {"a": 0}, "Upstreams": [], "Mode": "", "LocalServicePort": 1,
+            "TransparentProxy": {"DialedDirectly": false}});
+        let sent = registration(&json!({"Service": "web", "Port": 80, "Meta": {},
+            "Connect": {"Native": true}, "Proxy": proxy}));
+        let octets = encode(&RegisterRequest::new(&sent));
+        let (_, arrived) = decode::<RegisterRequest<'_>>(&octets)
+            .unwrap()
+            .validate()
+            .unwrap();
+        assert_eq!(arrived.service, sent.service);
+        let shown = json!(NodeService::plain(&sent.service.unwrap()));
+        let said =
+            json!({"Config": {"a": 0}, "LocalServicePort": 1, "MeshGateway": {}, "Expose": {}});
+        assert_eq!(shown["Proxy"], said);
+    }
+
+    #[test]
+    fn a_service_that_says_nothing_keeps_nothing() {
+        let proxy = json!({"Config": null, "MeshGateway": {"Mode": ""}, "Mode": ""});
+        let sent = registration(&json!({"Service": "web", "Proxy": proxy}));
+        assert_eq!(sent.service.unwrap().rest, None);
+    }
+}

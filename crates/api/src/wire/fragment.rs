@@ -1,0 +1,177 @@
+//! Reads the rows of a server's answer into a fragment of the catalog, one by one.
+
+use herald_base::msgpack::Reader;
+use herald_store::catalog::fragment::{Fragment, Owner, Stamps};
+use herald_types::{Index, NodeName};
+
+use super::model::tags;
+use super::value::answer_reader;
+use super::{
+    CheckServiceNode, Decode as _, DecodeError, Fields as _, HealthCheck, Node, NodeInfo,
+    NodeService, QueryMeta,
+};
+
+/// What the rows of an answer are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Rows {
+    /// `Catalog.ListNodes`.
+    Nodes,
+    /// `Catalog.NodeServices`: one node, or nil.
+    NodeServices,
+    /// `Health.NodeChecks`, `Health.ServiceChecks`, `Health.ChecksInState`.
+    Checks,
+    /// `Health.ServiceNodes`, `Internal.ServiceDump`.
+    Health,
+    /// `Internal.NodeDump`.
+    Dump,
+}
+
+impl Rows {
+    /// The field that they stand in.
+    fn field(self) -> &'static str {
+        match self {
+            Self::Nodes | Self::Health => "Nodes",
+
+            Self::NodeServices => "NodeServices",
+            Self::Checks => "HealthChecks",
+            Self::Dump => "Dump",
+        }
+    }
+
+    fn read(self, reader: &mut Reader<'_>, into: &mut Fragment) -> Result<(), DecodeError> {
+        let count = if self == Self::NodeServices {
+            1
+        } else {
+            reader.array()?
+        };
+        (0..count).try_for_each(|_| match self {
+            Self::Nodes => put_node(Node::read(reader)?, into).map(drop),
+            Self::NodeServices => read_node(reader, into),
+            Self::Checks => put_check(HealthCheck::read(reader)?, into),
+            Self::Health => put_health(CheckServiceNode::read(reader)?, into),
+            Self::Dump => put_dump(NodeInfo::read(reader)?, into),
+        })
+    }
+}
+
+/// Reads an answer: its rows, which are `rows`, into a fragment, and what is said of them. Rows
+/// with names that nothing can have are left out.
+///
+/// # Errors
+/// [`DecodeError`]; some rows may be in the fragment.
+pub(crate) fn read_answer<'a>(
+    octets: &'a [u8],
+    rows: Rows,
+    into: &mut Fragment,
+) -> Result<QueryMeta<'a>, DecodeError> {
+    let mut reader = answer_reader(octets);
+    let mut meta = QueryMeta::default();
+    for _ in 0..reader.map()? {
+        let key = reader.octets()?;
+        if key == rows.field().as_bytes() {
+            let read = rows.read(&mut reader, into);
+            read.map_err(|error| error.at(rows.field()))?;
+        } else if !meta.take(key, &mut reader)? {
+            reader.skip()?;
+        }
+    }
+    Ok(meta)
+}
+
+/// A node and its services by id. The services may come first.
+fn read_node(reader: &mut Reader<'_>, into: &mut Fragment) -> Result<(), DecodeError> {
+    let mut node = None;
+    let mut services = None;
+    for _ in 0..reader.map()? {
+        match reader.octets()? {
+            b"Node" => node = Option::<Node<'_>>::read(reader)?,
+            b"Services" => {
+                services = Some(reader.clone());
+                reader.skip()?;
+            }
+            _ => reader.skip()?,
+        }
+    }
+    let node = node.map(|node| put_node(node, into)).transpose()?.flatten();
+    let (Some(node), Some(mut services)) = (node, services) else {
+        return Ok(());
+    };
+    for _ in 0..services.map()? {
+        services.octets()?;
+        put_service(&node, NodeService::read(&mut services)?, into)?;
+    }
+    Ok(())
+}
+
+fn put_node(row: Node<'_>, into: &mut Fragment) -> Result<Option<NodeName>, DecodeError> {
+    let stamps = stamps(row.create_index, row.modify_index);
+    let Ok(node) = row.into_model() else {
+        return Ok(None);
+    };
+    let name = node.name.clone();
+    into.put_node(node, stamps)?;
+    Ok(Some(name))
+}
+
+fn put_service(
+    node: &NodeName,
+    row: NodeService<'_>,
+    into: &mut Fragment,
+) -> Result<(), DecodeError> {
+    let stamps = stamps(row.create_index, row.modify_index);
+    if let Ok(service) = row.into_model() {
+        into.put_instance(node, service, stamps)?;
+    }
+    Ok(())
+}
+
+fn put_check(mut row: HealthCheck<'_>, into: &mut Fragment) -> Result<(), DecodeError> {
+    let stamps = stamps(row.create_index, row.modify_index);
+    let (name, tags) = (row.service_name.parse(), tags(row.service_tags.take()));
+    let owner = name.ok().map(|name| Owner { name, tags });
+    if let (Ok(node), Ok(check)) = (row.node.parse(), row.into_model()) {
+        into.put_check(&node, check, owner, stamps)?;
+    }
+    Ok(())
+}
+
+fn put_health(row: CheckServiceNode<'_>, into: &mut Fragment) -> Result<(), DecodeError> {
+    let node = row.node.map(|node| put_node(node, into)).transpose()?;
+    let Some(node) = node.flatten() else {
+        return Ok(());
+    };
+    if row.doubted {
+        into.doubt(&node);
+    }
+    if let Some(service) = row.service {
+        put_service(&node, service, into)?;
+    }
+    for check in row.checks.into_iter().flatten() {
+        put_check(check, into)?;
+    }
+    Ok(())
+}
+
+fn put_dump(row: NodeInfo<'_>, into: &mut Fragment) -> Result<(), DecodeError> {
+    let node = Node {
+        id: row.id,
+        node: row.node,
+        address: row.address,
+        tagged_addresses: row.tagged_addresses,
+        meta: row.meta,
+        ..Node::default()
+    };
+    let Some(node) = put_node(node, into)? else {
+        return Ok(());
+    };
+    for service in row.services.into_iter().flatten() {
+        put_service(&node, service, into)?;
+    }
+    let mut checks = row.checks.into_iter().flatten();
+    checks.try_for_each(|check| put_check(check, into))
+}
+
+fn stamps(create: u64, modify: u64) -> Stamps {
+    let (create, modify) = (Index(create), Index(modify));
+    Stamps { create, modify }
+}

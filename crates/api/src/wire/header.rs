@@ -1,0 +1,106 @@
+//! The fields that all requests share: a [`RequestContext`] on the agent RPC.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use herald_base::msgpack::{Reader, Writer};
+use herald_types::{Consistency, Datacenter, Index, RequestContext};
+
+use super::{DecodeError, Encode, Text, encode, record};
+
+record! {
+    /// The context of a read; `MaxQueryTime` is in nanoseconds.
+    Header<'a> {
+        "AllowStale" allow_stale: bool,
+        "MaxQueryTime" max_query_time: i64,
+        "MinQueryIndex" min_query_index: u64,
+        "PeerName" peer: Text<'a> [later],
+        "RequireConsistent" require_consistent: bool,
+        flatten { shared: WriteHeader<'a> }
+    }
+}
+
+record! {
+    /// The context of a write.
+    WriteHeader<'a> {
+        "Datacenter" datacenter: Text<'a>,
+        "Token" token: Text<'a>,
+        // Set by a server of herald that calls another datacenter.
+        "CrossedWAN" has_crossed: bool [later],
+    }
+}
+
+impl<'a> WriteHeader<'a> {
+    /// Makes the header of a call to `datacenter`.
+    pub(crate) fn new(context: &'a RequestContext, datacenter: &'a Datacenter) -> Self {
+        Self {
+            datacenter: datacenter.as_str().into(),
+            token: context.token.as_deref().unwrap_or_default().into(),
+            has_crossed: false,
+        }
+    }
+}
+
+impl<'a> Header<'a> {
+    /// Makes the header of a read in `datacenter` that may wait for this long.
+    pub(crate) fn new(
+        context: &'a RequestContext,
+        datacenter: &'a Datacenter,
+        wait: Duration,
+    ) -> Self {
+        // A server takes no time for its default, which is minutes: send no index then.
+        let index = context.index.filter(|_| wait >= Duration::from_millis(1));
+        Self {
+            allow_stale: context.consistency == Consistency::Stale,
+            max_query_time: index.map_or(0, |_| wait.as_nanos().try_into().unwrap_or(i64::MAX)),
+            min_query_index: index.unwrap_or_default().0,
+            peer: context.peer.as_deref().unwrap_or_default().into(),
+            require_consistent: context.consistency == Consistency::Consistent,
+            shared: WriteHeader::new(context, datacenter),
+        }
+    }
+
+    /// Gives the context of a call from `source`; without a datacenter if its name is invalid.
+    pub(crate) fn into_context(self, source: IpAddr) -> RequestContext {
+        let filled = |text: Text<'_>| (!text.is_empty()).then(|| text.into());
+        RequestContext {
+            token: filled(self.shared.token),
+            datacenter: self.shared.datacenter.parse().ok(),
+            peer: filled(self.peer),
+            consistency: match (self.require_consistent, self.allow_stale) {
+                (true, _) => Consistency::Consistent,
+                (false, true) => Consistency::Stale,
+                (false, false) => Consistency::Default,
+            },
+            index: Some(Index(self.min_query_index)),
+            wait: self
+                .max_query_time
+                .try_into()
+                .ok()
+                .map(Duration::from_nanos),
+            cache: None,
+            deadline: None,
+            leader_only: false,
+            source: Some(source.to_canonical()),
+        }
+    }
+}
+
+/// Sets the fields of `header` in an encoded request, and leaves the others as they are.
+pub(crate) fn with_header(request: &[u8], header: &impl Encode) -> Result<Vec<u8>, DecodeError> {
+    let (header, mut fields) = (encode(header), BTreeMap::new());
+    for mut reader in [request, &header].map(Reader::new) {
+        for _ in 0..reader.map()? {
+            fields.insert(reader.octets()?, reader.raw()?);
+        }
+    }
+    let mut out = Vec::with_capacity(request.len() + header.len());
+    let mut writer = Writer::old(&mut out);
+    writer.map(fields.len());
+    for (key, value) in fields {
+        writer.octets(key);
+        writer.raw(value);
+    }
+    Ok(out)
+}

@@ -1,0 +1,227 @@
+//! Shows the fields of records in JSON, and converts opaque values between msgpack and JSON.
+//!
+//! Clients tell `null`, `[]`, `{}` and a missing key apart. A rule gives the value to show, or `None` to
+//! leave the key out.
+#![expect(
+    clippy::ref_option,
+    clippy::unnecessary_wraps,
+    clippy::trivially_copy_pass_by_ref,
+    reason = "all rules have one signature"
+)]
+
+use std::time::Duration;
+
+use serde::ser::Error as _;
+use serde::{Serialize, Serializer};
+use serde_json::Value;
+
+use herald_base::clock::Utc;
+use herald_base::msgpack::{ReadError, Reader, Writer};
+use herald_types::Timestamp;
+
+use super::record::is_zero;
+use super::value::{Blob, Map, Part, Raw};
+
+/// Leaves out a field that only the agent RPC has.
+pub(crate) fn hidden<T>(_: &T) -> Option<()> {
+    None
+}
+
+/// Leaves out the zero of a type.
+pub(crate) fn omit_zero<T: Default + PartialEq>(value: &T) -> Option<&T> {
+    (!is_zero(value)).then_some(value)
+}
+
+/// Leaves out a map that is nil or empty.
+pub(crate) fn omit_empty<'m, 'a, T>(map: &'m Option<Map<'a, T>>) -> Option<&'m Map<'a, T>> {
+    map.as_ref().filter(|map| !map.0.is_empty())
+}
+
+/// Shows nil as `[]`.
+pub fn list<T>(list: &Option<Vec<T>>) -> Option<&[T]> {
+    Some(list.as_deref().unwrap_or_default())
+}
+
+/// Shows nanoseconds like `1m30s`, and leaves out zero.
+pub(crate) fn duration(nanoseconds: &i64) -> Option<String> {
+    let nanoseconds = u64::try_from(*nanoseconds).ok().filter(|it| *it > 0)?;
+    Some(herald_types::duration::format(Duration::from_nanos(
+        nanoseconds,
+    )))
+}
+
+/// Shows milliseconds since 1970 as RFC 3339 writes a time, and leaves out zero.
+pub fn time(milliseconds: &u64) -> Option<String> {
+    Utc::of(Timestamp(*milliseconds)).map(|time| time.to_string())
+}
+
+/// Shows the fields of a mesh proxy that are set.
+pub(crate) fn proxy(proxy: &(impl Serialize + Default + PartialEq)) -> Option<ProxyFields> {
+    let value = omit_zero(proxy).and_then(|proxy| serde_json::to_value(proxy).ok());
+    let mut others = match value.map(without_zeros) {
+        Some(Value::Object(fields)) => fields,
+        _ => serde_json::Map::new(),
+    };
+    let mut take = |name| {
+        others
+            .remove(name)
+            .unwrap_or_else(|| serde_json::Map::new().into())
+    };
+    Some(ProxyFields {
+        mesh_gateway: take("MeshGateway"),
+        expose: take("Expose"),
+        others,
+    })
+}
+
+/// Shows a mesh proxy if any of its fields is set.
+pub(crate) fn filled_proxy(fields: &(impl Serialize + Default + PartialEq)) -> Option<ProxyFields> {
+    proxy(fields).filter(|shown| Some(shown) != proxy(&()).as_ref())
+}
+
+/// A mesh proxy in JSON. Clients expect two of its fields in every service.
+#[derive(Debug, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct ProxyFields {
+    #[serde(flatten)]
+    others: serde_json::Map<String, Value>,
+    mesh_gateway: Value,
+    expose: Value,
+}
+
+/// Leaves out fields that have the zero of their type, as the HTTP API does. `Config` is opaque:
+/// there a zero may mean something.
+fn without_zeros(value: Value) -> Value {
+    let says_something = |value: &Value| match value {
+        Value::Null => false,
+        Value::Bool(value) => *value,
+        Value::Number(number) => number.as_f64() != Some(0.0),
+        Value::String(text) => !text.is_empty(),
+        Value::Array(items) => !items.is_empty(),
+        Value::Object(fields) => !fields.is_empty(),
+    };
+    match value {
+        Value::Array(items) => items.into_iter().map(without_zeros).collect(),
+        Value::Object(fields) => {
+            let fields = fields.into_iter().map(|(name, value)| {
+                let value = match &*name {
+                    "Config" => value,
+                    _ => without_zeros(value),
+                };
+                (name, value)
+            });
+            fields.filter(|(_, value)| says_something(value)).collect()
+        }
+        value => value,
+    }
+}
+
+impl<T: Serialize> Serialize for Map<'_, T> {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        out.collect_map(self.0.iter().map(|(key, value)| (key, value)))
+    }
+}
+
+/// The JSON writer of `http` shows octets in base64.
+impl Serialize for Blob<'_> {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        if self.0.is_empty() {
+            return out.serialize_none();
+        }
+        out.serialize_bytes(&self.0)
+    }
+}
+
+impl Serialize for Raw<'_> {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        let value = omit_zero(&self.0).map(|octets| read(&mut Reader::new(octets)));
+        value.transpose().map_err(S::Error::custom)?.serialize(out)
+    }
+}
+
+impl Serialize for Part<'_> {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        self.0.serialize(out)
+    }
+}
+
+/// The next value. Text that is no UTF-8 is replaced.
+///
+/// # Errors
+/// [`ReadError`]; also for numbers that JSON cannot have.
+pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Value, ReadError> {
+    let text = |reader: &mut Reader<'_>| Ok(String::from_utf8_lossy(reader.octets()?).into_owned());
+    Ok(match reader.rest().first() {
+        Some(0xc0) => {
+            reader.skip()?;
+            Value::Null
+        }
+        Some(0xc2 | 0xc3) => reader.boolean()?.into(),
+        Some(0xca | 0xcb) => reader.float()?.into(),
+        Some(0xcf) => reader.unsigned::<u64>()?.into(),
+        Some(0xa0..=0xbf | 0xd9..=0xdb | 0xc4..=0xc6) => text(reader)?.into(),
+        Some(0x90..=0x9f | 0xdc | 0xdd) => {
+            let items = (0..reader.array()?).map(|_| read(reader));
+            Value::Array(items.collect::<Result<_, _>>()?)
+        }
+        Some(0x80..=0x8f | 0xde | 0xdf) => {
+            let pairs = (0..reader.map()?).map(|_| Ok((text(reader)?, read(reader)?)));
+            Value::Object(pairs.collect::<Result<_, ReadError>>()?)
+        }
+        _ => reader.signed::<i64>()?.into(),
+    })
+}
+
+/// Appends `value`.
+pub(crate) fn write(value: &Value, writer: &mut Writer<'_>) {
+    match value {
+        Value::Null => writer.nil(),
+        Value::Bool(value) => writer.boolean(*value),
+        Value::Number(number) => match (number.as_i64(), number.as_u64()) {
+            (Some(number), _) => writer.signed(number),
+            (_, Some(number)) => writer.unsigned(number),
+            _ => writer.float(number.as_f64().unwrap_or_default()),
+        },
+        Value::String(text) => writer.text(text),
+        Value::Array(items) => {
+            writer.array(items.len());
+            for item in items {
+                write(item, writer);
+            }
+        }
+        Value::Object(pairs) => {
+            writer.map(pairs.len());
+            for (key, value) in pairs {
+                writer.text(key);
+                write(value, writer);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn every_kind_of_value_is_read_as_it_was_written() {
+        let value = json!({
+            "empty": [null, {}, [], ""], "numbers": [0, -1, 200, -40_000, u64::MAX, 0.5],
+            "text": "ä", "truth": [true, false],
+        });
+        let mut octets = Vec::new();
+        write(&value, &mut Writer::old(&mut octets));
+        let mut reader = Reader::new(&octets);
+        assert_eq!(read(&mut reader), Ok(value));
+        assert!(reader.rest().is_empty());
+    }
+
+    #[test]
+    fn what_is_cut_is_an_error() {
+        for octets in [&[][..], &[0x91], &[0x81, 0xa1], &[0xcf, 1]] {
+            assert!(read(&mut Reader::new(octets)).is_err(), "{octets:?}");
+        }
+    }
+}

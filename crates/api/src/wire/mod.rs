@@ -1,0 +1,51 @@
+//! Requests and rows of the API, with the field names of Consul's Go structs.
+//!
+//! `record` defines each once, for the msgpack of the agent RPC and the JSON of HTTP. Rows borrow their
+//! text from the state or from a server's answer. An absent or nil field reads as the zero of its
+//! type, and unknown keys are skipped. The methods validate what was read.
+//!
+//! `node` and `service` have the rows. A registration is read from JSON in `body`, refused or accepted in
+//! `validate`, and becomes entries of the catalog in `model`.
+//!
+//! Source: the recorded calls in `tests/vectors/rpc`.
+
+mod body;
+mod fragment;
+mod header;
+mod internal;
+pub mod json;
+mod model;
+mod node;
+mod query;
+pub mod record;
+#[cfg(test)]
+mod reply;
+mod request;
+mod rest;
+mod service;
+mod status;
+mod validate;
+mod value;
+mod write;
+
+pub(crate) use self::fragment::{Rows, read_answer};
+pub(crate) use self::header::{Header, WriteHeader, with_header};
+pub use self::internal::*;
+pub use self::model::{RegisterError, parse_filled};
+pub use self::node::*;
+pub use self::query::*;
+pub use self::record::record;
+#[cfg(test)]
+pub(crate) use self::reply::*;
+pub use self::request::*;
+pub use self::service::*;
+pub(crate) use self::status::*;
+pub use self::value::{
+    Blob, Decode, DecodeError, Encode, Encoded, Fields, Map, Part, Raw, Text, answer_field,
+    bounded, decode, decode_answer, encode,
+};
+
+#[cfg(any(test, feature = "test-support"))]
+pub mod schema;
+#[cfg(test)]
+mod tests;

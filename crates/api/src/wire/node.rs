@@ -1,0 +1,257 @@
+//! Nodes and checks.
+
+use std::time::Duration;
+
+use herald_store::catalog::{CheckEntry, Instance, NodeEntry};
+use herald_types::{
+    Check, CheckDefinition, Datacenter, Meta, Node as Model, NodeId, Service, Status,
+};
+
+use super::rest::{CheckRest, RestRecord as _, ServiceRest};
+use super::{Map, NodeService, Text, record};
+
+record! {
+    /// A node.
+    #[expect(clippy::struct_field_names, reason = "fields are named as on the wire")]
+    Node<'a> {
+        "ID" id: Text<'a>,
+        "Node" node: Text<'a>,
+        "Address" address: Text<'a>,
+        "Datacenter" datacenter: Text<'a>,
+        "TaggedAddresses" tagged_addresses: Option<Map<'a, Text<'a>>>,
+        "Meta" meta: Option<Map<'a, Text<'a>>>,
+        "CreateIndex" create_index: u64,
+        "ModifyIndex" modify_index: u64,
+    }
+}
+
+record! {
+    /// A node with everything on it.
+    NodeInfo<'a> {
+        "ID" id: Text<'a>,
+        "Node" node: Text<'a>,
+        "Address" address: Text<'a>,
+        "TaggedAddresses" tagged_addresses: Option<Map<'a, Text<'a>>>,
+        "Meta" meta: Option<Map<'a, Text<'a>>>,
+        "Services" services: Option<Vec<NodeService<'a>>> => list,
+        "Checks" checks: Option<Vec<HealthCheck<'a>>> => list,
+    }
+}
+
+record! {
+    /// A check.
+    HealthCheck<'a> {
+        "Node" node: Text<'a>,
+        "CheckID" id: Text<'a>,
+        "Name" name: Text<'a>,
+        "Status" status: Text<'a>,
+        "Notes" notes: Text<'a>,
+        "Output" output: Text<'a>,
+        "ServiceID" service_id: Text<'a>,
+        "ServiceName" service_name: Text<'a>,
+        "ServiceTags" service_tags: Option<Vec<Text<'a>>> => list,
+        "Type" check_type: Text<'a>,
+        "Interval" interval: Text<'a> [later] => omit_zero,
+        "Timeout" timeout: Text<'a> [later] => omit_zero,
+        "ExposedPort" exposed_port: i64 [later] => omit_zero,
+        // When a check that does not pass got its status. Told to agents of herald, which ask for it.
+        "Since" since: u64 [later] => hidden,
+        "Definition" definition: HealthCheckDefinition<'a>,
+        "CreateIndex" create_index: u64,
+        "ModifyIndex" modify_index: u64,
+    }
+}
+
+record! {
+    /// What a check does, where the catalog is told; times are in nanoseconds.
+    HealthCheckDefinition<'a> {
+        "Interval" interval: i64 => duration,
+        "Timeout" timeout: i64 => duration,
+        "DeregisterCriticalServiceAfter" deregister_critical_service_after: i64 => duration,
+        "HTTP" http: Text<'a> => omit_zero,
+        "Header" header: Option<Map<'a, Vec<Text<'a>>>> => omit_empty,
+        "Method" method: Text<'a> => omit_zero,
+        "TLSSkipVerify" tls_skip_verify: bool => omit_zero,
+        "TCP" tcp: Text<'a> => omit_zero,
+        "AliasNode" alias_node: Text<'a> => hidden,
+        "AliasService" alias_service: Text<'a> => hidden,
+        "Body" body: Text<'a> => hidden,
+        "DockerContainerID" docker_container_id: Text<'a> => hidden,
+        "GRPC" grpc: Text<'a> => hidden,
+        "GRPCUseTLS" grpc_use_tls: bool => hidden,
+        "OutputMaxSize" output_octets_max: u64 => hidden,
+        "ScriptArgs" script_args: Option<Vec<Text<'a>>> => hidden,
+        "Shell" shell: Text<'a> => hidden,
+        "TTL" ttl: i64 => hidden,
+        "DisableRedirects" disable_redirects: bool [later] => hidden,
+        "H2PING" h2ping: Text<'a> [later] => hidden,
+        "H2PingUseTLS" h2ping_use_tls: bool [later] => hidden,
+        "OSService" os_service: Text<'a> [later] => hidden,
+        "SessionName" session_name: Text<'a> [later] => hidden,
+        "TCPUseTLS" tcp_use_tls: bool [later] => hidden,
+        "TLSServerName" tls_server_name: Text<'a> [later] => hidden,
+        "UDP" udp: Text<'a> [later] => hidden,
+    }
+}
+
+impl<'a> Node<'a> {
+    /// As the catalog has it.
+    pub fn new(entry: &'a NodeEntry, datacenter: &'a Datacenter) -> Self {
+        let node = &*entry.node;
+        Self {
+            address: node.address.to_string().into(),
+            create_index: entry.create_index.0,
+            datacenter: datacenter.as_str().into(),
+            id: id_of(node.id),
+            meta: meta_of(&node.meta),
+            modify_index: entry.modify_index.0,
+            node: node.name.as_str().into(),
+            tagged_addresses: addresses_of(node),
+        }
+    }
+}
+
+impl<'a> NodeInfo<'a> {
+    /// As the catalog has it.
+    pub fn new(entry: &'a NodeEntry) -> Self {
+        let node = &*entry.node;
+        let check =
+            |check| HealthCheck::new(entry, check, entry.owner_of(check).map(AsRef::as_ref));
+        Self {
+            address: node.address.to_string().into(),
+            checks: filled(entry.checks().map(|entry| check(entry)).collect()),
+            id: id_of(node.id),
+            meta: meta_of(&node.meta),
+            node: node.name.as_str().into(),
+            services: filled(entry.instances().map(|it| NodeService::new(it)).collect()),
+            tagged_addresses: addresses_of(node),
+        }
+    }
+}
+
+impl<'a> HealthCheck<'a> {
+    /// As the catalog has it; `instance` is the one that it belongs to.
+    pub(crate) fn new(
+        node: &'a NodeEntry,
+        entry: &'a CheckEntry,
+        instance: Option<&'a Instance>,
+    ) -> Self {
+        let service = instance.map(|instance| &*instance.service);
+        Self {
+            create_index: entry.create_index.0,
+            modify_index: entry.modify_index.0,
+            ..Self::plain(&entry.check, node.node.name.as_str(), service)
+        }
+    }
+
+    /// Reads the status. An unknown one counts as critical.
+    pub(crate) fn status(&self) -> Status {
+        self.status.parse().unwrap_or(Status::Critical)
+    }
+
+    /// The check itself, without its indexes; `service` is the one that it belongs to.
+    pub(super) fn plain(check: &'a Check, node: &'a str, service: Option<&'a Service>) -> Self {
+        let service_id = check.service_id.as_ref().map_or("", |id| id.as_str());
+        let rest = CheckRest::kept(check.rest.as_ref());
+        // The tags are its service's, also where those were sent empty.
+        let tags = service.and_then(|service| {
+            let sent_empty = || ServiceRest::kept(service.rest.as_ref()).tags;
+            filled(texts(&service.tags)).or_else(sent_empty)
+        });
+        Self {
+            id: check.id.as_str().into(),
+            definition: rest.definition.with(check.definition.as_deref()),
+            exposed_port: rest.exposed_port,
+            interval: rest.interval,
+            name: (&*check.name).into(),
+            node: node.into(),
+            notes: (&*check.notes).into(),
+            output: (&*check.output).into(),
+            service_id: service_id.into(),
+            service_name: service.map_or("", |service| service.name.as_str()).into(),
+            service_tags: tags,
+            status: check.status.as_str().into(),
+            timeout: rest.timeout,
+            check_type: check.check_type.as_str().into(),
+            ..Self::default()
+        }
+    }
+}
+
+impl<'a> HealthCheckDefinition<'a> {
+    /// Without the fields that [`CheckDefinition`] has.
+    pub(super) fn unmodelled(self) -> Self {
+        Self {
+            deregister_critical_service_after: 0,
+            header: self.header.filter(|header| header.0.is_empty()),
+            http: Text::default(),
+            interval: 0,
+            method: Text::default(),
+            tcp: Text::default(),
+            tls_skip_verify: false,
+            timeout: 0,
+            ..self
+        }
+    }
+
+    /// Adds the fields that the catalog knows.
+    fn with(self, definition: Option<&'a CheckDefinition>) -> Self {
+        let Some(definition) = definition else {
+            return self;
+        };
+        let header = definition.header.iter();
+        let header = header.map(|(name, values)| {
+            let values = values.iter().map(|value| (&**value).into());
+            ((&**name).into(), values.collect())
+        });
+        let header: Vec<_> = header.collect();
+        Self {
+            deregister_critical_service_after: nanoseconds(
+                definition.deregister_critical_service_after,
+            ),
+            http: (&*definition.http).into(),
+            header: filled(header).map(Map).or(self.header),
+            interval: nanoseconds(definition.interval),
+            method: (&*definition.method).into(),
+            tcp: (&*definition.tcp).into(),
+            tls_skip_verify: definition.tls_skip_verify,
+            timeout: nanoseconds(definition.timeout),
+            ..self
+        }
+    }
+}
+
+/// What a row says of a node's id; nothing where it has none.
+pub(super) fn id_of<'a>(id: Option<NodeId>) -> Text<'a> {
+    id.map(|id| id.to_string()).unwrap_or_default().into()
+}
+
+/// Metadata; nil where there is none.
+pub(crate) fn meta_of(meta: &Meta) -> Option<Map<'_, Text<'_>>> {
+    let pairs = meta.iter().map(|(key, value)| (key.into(), value.into()));
+    let pairs: Vec<_> = pairs.collect();
+    (!pairs.is_empty()).then_some(Map(pairs))
+}
+
+/// Further addresses of a node; nil where there are none.
+pub(super) fn addresses_of(node: &Model) -> Option<Map<'_, Text<'_>>> {
+    let pairs = node.tagged_addresses.iter();
+    let pairs = pairs.map(|(name, address)| ((&**name).into(), address.to_string().into()));
+    let pairs: Vec<_> = pairs.collect();
+    (!pairs.is_empty()).then_some(Map(pairs))
+}
+
+/// Tags as they were registered.
+pub(super) fn texts(tags: &[std::sync::Arc<str>]) -> Vec<Text<'_>> {
+    tags.iter().map(|tag| (&**tag).into()).collect()
+}
+
+/// Nil instead of an empty list.
+pub(crate) fn filled<T>(list: Vec<T>) -> Option<Vec<T>> {
+    (!list.is_empty()).then_some(list)
+}
+
+/// Counts nanoseconds as Go does; no time is zero.
+pub fn nanoseconds(time: Option<Duration>) -> i64 {
+    time.map_or(0, |time| i64::try_from(time.as_nanos()).unwrap_or(i64::MAX))
+}

@@ -1,0 +1,190 @@
+//! Defines a request or row once, for msgpack and JSON.
+
+use herald_base::msgpack::{Reader, Writer};
+
+use super::value::{DecodeError, Encode, Fields};
+
+/// Defines a struct with the names of its fields on the wire.
+///
+/// ```text
+/// record! {
+///     Example<'a> {
+///         "Port" port: i64,
+///         "Kind" kind: Text<'a> => omit_zero,
+///         "Zone" zone: Text<'a> [later] => hidden,
+///         flatten { options: QueryOptions<'a> }
+///     }
+/// }
+/// ```
+///
+/// - JSON has the keys in this order; msgpack has them sorted, as Go writes them.
+/// - `=> rule` names the function of [`super::json`] that shows the field in JSON.
+/// - `[later]` marks a field that Consul 1.8 lacks: msgpack has it only if it is not zero.
+/// - `flatten` embeds the fields of another record, as Go does. Such a record has no JSON.
+#[macro_export]
+macro_rules! record {
+    (
+        $(#[$attribute:meta])*
+        $name:ident $(<$life:lifetime>)? {
+            $($key:literal $field:ident: $kind:ty $([$later:ident])? $(=> $rule:ident)?,)*
+            $(flatten { $part:ident: $part_kind:ty })?
+        }
+    ) => {
+        $(#[$attribute])*
+        #[derive(Clone, Debug, Default, PartialEq)]
+        #[allow(unreachable_pub, reason = "only some records are used by other crates")]
+        pub struct $name $(<$life>)? {
+            $(#[doc = concat!("`", $key, "` on the wire.")] pub $field: $kind,)*
+            $(#[doc = "Embedded fields."] pub $part: $part_kind,)?
+        }
+
+        const _: () = {
+            use $crate::wire::{Decode, DecodeError, Encode, Fields, record};
+            use herald_base::msgpack::{Reader, Writer};
+
+            impl<'a> Fields<'a> for $name $(<$life>)? {
+                fn take(&mut self, key: &[u8], from: &mut Reader<'a>) -> Result<bool, DecodeError> {
+                    $(if key == $key.as_bytes() {
+                        self.$field = Decode::read(from).map_err(|error| error.at($key))?;
+                        return Ok(true);
+                    })*
+                    Ok(false $(|| self.$part.take(key, from)?)?)
+                }
+
+                fn give<'s>(&'s self, fields: &mut Vec<(&'static str, &'s dyn Encode)>) {
+                    $(if record!(@is_sent self.$field, $($later)?) {
+                        fields.push(($key, &self.$field));
+                    })*
+                    $(self.$part.give(fields);)?
+                }
+            }
+
+            impl<'a> Decode<'a> for $name $(<$life>)? {
+                fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
+                    record::read_fields(reader)
+                }
+            }
+
+            herald_base::if_test_support! {
+                impl $(<$life>)? $crate::wire::schema::Schema for $name $(<$life>)? {
+                    fn schema(named: &mut $crate::wire::schema::Named) -> serde_json::Value {
+                        use $crate::wire::schema;
+                        let fields: &[(_, _, schema::Describe)] =
+                            &[$(($key, stringify!($($rule)?), <$kind>::schema)),*];
+                        schema::record(stringify!($name), fields, named)
+                    }
+                }
+            }
+
+            record!(@write [$($part)?] $name [$($life)?] $($key $field [$($later)?] [$($rule)?])*);
+        };
+    };
+    (@write [$part:ident] $name:ident [$($life:lifetime)?] $($fields:tt)*) => {
+        impl $(<$life>)? Encode for $name $(<$life>)? {
+            fn write(&self, writer: &mut Writer<'_>) {
+                record::write_fields(self, writer);
+            }
+        }
+    };
+    (
+        @write [] $name:ident [$($life:lifetime)?]
+        $($key:literal $field:ident [$($later:ident)?] [$($rule:ident)?])*
+    ) => {
+        impl $(<$life>)? Encode for $name $(<$life>)? {
+            fn write(&self, writer: &mut Writer<'_>) {
+                const KEYS: &[&str] = &[$($key),*];
+                $(let $field = record!(@is_sent self.$field, $($later)?);)*
+                writer.map(0 $(+ usize::from($field))*);
+                // The compiler sorts the keys: long answers spend their time here.
+                for place in 0..KEYS.len() {
+                    $(if place == const { record::rank(KEYS, $key) } && $field {
+                        writer.raw(const { &record::key::<{ $key.len() + 1 }>($key) });
+                        Encode::write(&self.$field, writer);
+                    } else)* {}
+                }
+            }
+        }
+
+        impl $(<$life>)? serde::Serialize for $name $(<$life>)? {
+            fn serialize<S: serde::Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+                use serde::ser::SerializeMap as _;
+                let mut map = out.serialize_map(None)?;
+                $(if let Some(shown) = record!(@shown self.$field, $($rule)?) {
+                    map.serialize_entry($key, &shown)?;
+                })*
+                map.end()
+            }
+        }
+    };
+    (@is_sent $value:expr,) => { true };
+    (@is_sent $value:expr, later) => { !record::is_zero(&$value) };
+    (@shown $value:expr,) => { Some(&$value) };
+    (@shown $value:expr, $rule:ident) => { $crate::wire::json::$rule(&$value) };
+}
+
+pub use record;
+
+/// Reads a map into a structure.
+///
+/// # Errors
+/// [`DecodeError`].
+pub fn read_fields<'a, T: Fields<'a>>(reader: &mut Reader<'a>) -> Result<T, DecodeError> {
+    let mut fields = T::default();
+    for _ in 0..reader.map()? {
+        let key = reader.octets()?;
+        if !fields.take(key, reader)? {
+            reader.skip()?;
+        }
+    }
+    Ok(fields)
+}
+
+/// Whether a field has the zero of its type, as Go writes where nothing was set.
+pub(crate) fn is_zero<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// Writes a structure that takes in others as a map with its keys in order.
+pub(crate) fn write_fields<'a>(record: &impl Fields<'a>, writer: &mut Writer<'_>) {
+    let mut fields = Vec::with_capacity(24);
+    record.give(&mut fields);
+    fields.sort_unstable_by_key(|(key, _)| *key);
+    writer.map(fields.len());
+    write_pairs(&fields, writer);
+}
+
+/// Writes keys and values, without the head of their map.
+pub(crate) fn write_pairs(fields: &[(&str, &dyn Encode)], writer: &mut Writer<'_>) {
+    for (key, value) in fields {
+        writer.text(key);
+        value.write(writer);
+    }
+}
+
+/// Counts the keys that sort before `key`.
+pub const fn rank(keys: &[&str], key: &str) -> usize {
+    match keys {
+        [] => 0,
+        [first, others @ ..] => {
+            is_before(first.as_bytes(), key.as_bytes()) as usize + rank(others, key)
+        }
+    }
+}
+
+const fn is_before(mut one: &[u8], mut other: &[u8]) -> bool {
+    while let ([a, one_rest @ ..], [b, other_rest @ ..]) = (one, other) {
+        if *a != *b {
+            return *a < *b;
+        }
+        (one, other) = (one_rest, other_rest);
+    }
+    one.is_empty() && !other.is_empty()
+}
+
+/// Encodes a key while compiling, so that writing it is one copy of a known length.
+pub const fn key<const OCTETS: usize>(key: &str) -> [u8; OCTETS] {
+    assert!(key.len() < 32, "a longer key is no fixstr");
+    let mut encoded = [0xa0 | key.len().to_le_bytes()[0]; OCTETS];
+    encoded.split_at_mut(1).1.copy_from_slice(key.as_bytes());
+    encoded
+}

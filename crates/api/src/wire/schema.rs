@@ -1,0 +1,108 @@
+//! Describes the JSON of records in JSON Schema, for `docs/openapi.json`.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value as Json, json};
+
+use super::value::{Blob, Map, Part, Raw, Text};
+
+/// The schemas of records by name; other schemas refer to them.
+pub type Named = BTreeMap<&'static str, Json>;
+
+/// The [`Schema::schema`] of some type.
+pub type Describe = fn(&mut Named) -> Json;
+
+/// A type that can be a field of a record.
+pub trait Schema {
+    /// Gives the schema of the type, and adds the records in it to `named`.
+    fn schema(named: &mut Named) -> Json;
+}
+
+/// Adds a record whose fields have a key and a rule of [`super::json`] each, and refers to it.
+pub fn record(name: &'static str, fields: &[(&str, &str, Describe)], named: &mut Named) -> Json {
+    let (mut properties, mut required) = (json!({}), Vec::new());
+    for &(key, rule, describe) in fields {
+        properties[key] = match rule {
+            "hidden" => continue,
+            "" => describe(named),
+            "list" | "omit_zero" | "omit_empty" => without_null(describe(named)),
+            "duration" => String::schema(named),
+            "time" => json!({"type": "string", "format": "date-time"}),
+            "proxy" | "filled_proxy" => json!({"type": "object"}),
+            _ => panic!("the rule {rule} has no schema"),
+        };
+        if matches!(rule, "" | "list" | "proxy") {
+            required.push(key);
+        }
+    }
+    let schema = json!({"type": "object", "properties": properties, "required": required});
+    named.insert(name, schema);
+    reference(name)
+}
+
+/// Refers to a named schema.
+pub fn reference(name: &str) -> Json {
+    json!({"$ref": format!("#/components/schemas/{name}")})
+}
+
+/// Describes a list of `item`.
+pub fn list(item: &Json) -> Json {
+    json!({"type": "array", "items": item})
+}
+
+/// Describes an object with free keys.
+pub fn map(value: &Json) -> Json {
+    json!({"type": "object", "additionalProperties": value})
+}
+
+/// Allows `null` besides `value`.
+pub fn optional(value: &Json) -> Json {
+    json!({"anyOf": [value, {"type": "null"}]})
+}
+
+fn without_null(schema: Json) -> Json {
+    schema.pointer("/anyOf/0").cloned().unwrap_or(schema)
+}
+
+macro_rules! scalars {
+    ($($($kind:ty),* => $schema:tt;)*) => {$($(
+        impl Schema for $kind {
+            fn schema(_: &mut Named) -> Json {
+                json!($schema)
+            }
+        }
+    )*)*};
+}
+
+scalars! {
+    String, Text<'_>, &[u8] => {"type": "string"};
+    u8, u16, u64, i64 => {"type": "integer"};
+    Blob<'_> => {"type": ["string", "null"], "contentEncoding": "base64"};
+    f64 => {"type": "number"};
+    bool => {"type": "boolean"};
+    Raw<'_>, Part<'_> => {};
+}
+
+impl<T: Schema> Schema for Option<T> {
+    fn schema(named: &mut Named) -> Json {
+        optional(&T::schema(named))
+    }
+}
+
+impl<T: Schema> Schema for Box<T> {
+    fn schema(named: &mut Named) -> Json {
+        T::schema(named)
+    }
+}
+
+impl<T: Schema> Schema for Vec<T> {
+    fn schema(named: &mut Named) -> Json {
+        list(&T::schema(named))
+    }
+}
+
+impl<T: Schema> Schema for Map<'_, T> {
+    fn schema(named: &mut Named) -> Json {
+        map(&T::schema(named))
+    }
+}

@@ -1,0 +1,337 @@
+//! Services on nodes, and rows that join a service with its node.
+
+use herald_store::catalog::{Instance, NodeEntry};
+use herald_types::{Datacenter, Service, Status};
+
+use super::node::{addresses_of, filled, id_of, meta_of, texts};
+use super::rest::{RestRecord as _, ServiceRest};
+use super::{HealthCheck, Map, Node, Part, Raw, Text, record};
+
+record! {
+    /// A service on a node.
+    NodeService<'a> {
+        "Kind" kind: Text<'a> => omit_zero,
+        "ID" id: Text<'a>,
+        "Service" service: Text<'a>,
+        "Tags" tags: Option<Vec<Text<'a>>> => list,
+        "Address" address: Text<'a>,
+        "TaggedAddresses" tagged_addresses: Option<Map<'a, ServiceAddress<'a>>> => omit_empty,
+        "Meta" meta: Option<Map<'a, Text<'a>>>,
+        "Port" port: i64,
+        "SocketPath" socket_path: Text<'a> [later] => omit_zero,
+        "Weights" weights: Option<Weights>,
+        "EnableTagOverride" enable_tag_override: bool,
+        "Proxy" proxy: Proxy<'a> => proxy,
+        "Connect" connect: ServiceConnect<'a>,
+        "Locality" locality: Option<Locality<'a>> [later] => omit_zero,
+        "CreateIndex" create_index: u64,
+        "ModifyIndex" modify_index: u64,
+        "LocallyRegisteredAsSidecar" locally_registered_as_sidecar: bool => hidden,
+    }
+}
+
+record! {
+    /// One of a service's further addresses.
+    ServiceAddress<'a> {
+        "Address" address: Text<'a>,
+        "Port" port: i64,
+    }
+}
+
+record! {
+    /// Where an instance runs, in the words of a cloud.
+    Locality<'a> {
+        "Region" region: Text<'a>,
+        "Zone" zone: Text<'a>,
+    }
+}
+
+record! {
+    /// Shares of the answers.
+    Weights {
+        "Passing" passing: i64,
+        "Warning" warning: i64,
+    }
+}
+
+record! {
+    /// Whether a service is in a mesh by itself.
+    ServiceConnect<'a> {
+        "Native" native: bool => omit_zero,
+        "SidecarService" sidecar_service: Raw<'a> => hidden,
+        "PeerMeta" peer_meta: Part<'a> [later] => hidden,
+    }
+}
+
+record! {
+    /// What a proxy of a mesh stands for; carried as it is.
+    Proxy<'a> {
+        "Config" config: Raw<'a>,
+        "DestinationServiceID" destination_service_id: Text<'a>,
+        "DestinationServiceName" destination_service_name: Text<'a>,
+        "Expose" expose: Expose<'a>,
+        "LocalServiceAddress" local_service_address: Text<'a>,
+        "LocalServicePort" local_service_port: i64,
+        "MeshGateway" mesh_gateway: MeshGateway<'a>,
+        "Upstreams" upstreams: Raw<'a>,
+        "AccessLogs" access_logs: Part<'a> [later],
+        "EnvoyExtensions" envoy_extensions: Raw<'a> [later],
+        "LocalServiceSocketPath" local_service_socket_path: Text<'a> [later],
+        "Mode" mode: Text<'a> [later],
+        "MutualTLSMode" mutual_tls_mode: Text<'a> [later],
+        "TransparentProxy" transparent: Part<'a> [later],
+    }
+}
+
+record! {
+    /// Paths that a proxy lets through.
+    Expose<'a> {
+        "Checks" checks: bool,
+        "Paths" paths: Raw<'a>,
+    }
+}
+
+record! {
+    /// How a proxy reaches other datacenters.
+    MeshGateway<'a> {
+        "Mode" mode: Text<'a>,
+    }
+}
+
+record! {
+    /// A service joined with its node.
+    ServiceNode<'a> {
+        "ID" id: Text<'a>,
+        "Node" node: Text<'a>,
+        "Address" address: Text<'a>,
+        "Datacenter" datacenter: Text<'a>,
+        "TaggedAddresses" tagged_addresses: Option<Map<'a, Text<'a>>>,
+        "NodeMeta" node_meta: Option<Map<'a, Text<'a>>>,
+        "ServiceKind" service_kind: Text<'a>,
+        "ServiceID" service_id: Text<'a>,
+        "ServiceName" service_name: Text<'a>,
+        "ServiceTags" service_tags: Option<Vec<Text<'a>>> => list,
+        "ServiceAddress" service_address: Text<'a>,
+        "ServiceTaggedAddresses" service_tagged_addresses: Option<Map<'a, ServiceAddress<'a>>> => omit_empty,
+        "ServiceWeights" service_weights: Weights,
+        "ServiceMeta" service_meta: Option<Map<'a, Text<'a>>>,
+        "ServicePort" service_port: i64,
+        "ServiceSocketPath" service_socket_path: Text<'a> [later] => omit_zero,
+        "ServiceEnableTagOverride" service_enable_tag_override: bool,
+        "ServiceProxy" service_proxy: Proxy<'a> => proxy,
+        "ServiceConnect" service_connect: ServiceConnect<'a>,
+        "ServiceLocality" service_locality: Option<Locality<'a>> [later] => omit_zero,
+        "CreateIndex" create_index: u64,
+        "ModifyIndex" modify_index: u64,
+    }
+}
+
+record! {
+    /// A service with its node and the checks that decide about its health.
+    CheckServiceNode<'a> {
+        "Node" node: Option<Node<'a>>,
+        "Service" service: Option<NodeService<'a>>,
+        "Checks" checks: Option<Vec<HealthCheck<'a>>> => list,
+        // Told to agents of herald, which ask for it.
+        "Doubted" doubted: bool [later] => hidden,
+    }
+}
+
+impl<'a> NodeService<'a> {
+    /// As the catalog has it. Agents compare it with what they have told: tags and metadata are nil
+    /// where there are none, unless the agent has sent them empty, and no further addresses are an
+    /// empty map. Tags that others may change they take over from here, as a list that is never nil.
+    pub fn new(instance: &'a Instance) -> Self {
+        Self {
+            create_index: instance.create_index.0,
+            modify_index: instance.modify_index.0,
+            ..Self::plain(&instance.service)
+        }
+    }
+
+    /// The service itself, without its indexes.
+    pub fn plain(service: &'a Service) -> Self {
+        let rest = ServiceRest::kept(service.rest.as_ref());
+        Self {
+            address: service.address.to_string().into(),
+            connect: rest.connect,
+            enable_tag_override: service.enable_tag_override,
+            id: service.id.as_str().into(),
+            kind: rest.kind,
+            locality: rest.locality,
+            meta: meta_of(&service.meta).or(rest.meta),
+            port: service.port.into(),
+            proxy: rest.proxy,
+            service: service.name.as_str().into(),
+            socket_path: rest.socket_path,
+            tagged_addresses: Some(addresses(service)),
+            tags: Some(texts(&service.tags))
+                .filter(|tags| service.enable_tag_override || !tags.is_empty())
+                .or(rest.tags),
+            weights: Some(service.weights.into()),
+            ..Self::default()
+        }
+    }
+
+    /// Whether it says anything of a mesh, which is kept, but has no effect.
+    pub(crate) fn is_in_mesh(&self) -> bool {
+        let ServiceConnect {
+            native,
+            sidecar_service,
+            ..
+        } = &self.connect;
+        !self.kind.is_empty()
+            || *native
+            || !sidecar_service.is_empty()
+            || !self.proxy.destination_service_name.is_empty()
+            || !self.proxy.upstreams.is_empty()
+    }
+}
+
+impl<'a> ServiceNode<'a> {
+    /// As the catalog has it.
+    pub(crate) fn new(
+        entry: &'a NodeEntry,
+        instance: &'a Instance,
+        datacenter: &'a Datacenter,
+    ) -> Self {
+        let (node, service) = (&*entry.node, &*instance.service);
+        let rest = ServiceRest::kept(service.rest.as_ref());
+        Self {
+            address: node.address.to_string().into(),
+            create_index: instance.create_index.0,
+            datacenter: datacenter.as_str().into(),
+            id: id_of(node.id),
+            modify_index: instance.modify_index.0,
+            node: node.name.as_str().into(),
+            node_meta: meta_of(&node.meta),
+            service_address: service.address.to_string().into(),
+            service_connect: rest.connect,
+            service_enable_tag_override: service.enable_tag_override,
+            service_id: service.id.as_str().into(),
+            service_kind: rest.kind,
+            service_locality: rest.locality,
+            // Empty where there are none, unlike all other metadata: Consul copies these.
+            service_meta: Some(meta_of(&service.meta).unwrap_or_else(|| Map(Vec::new()))),
+            service_name: service.name.as_str().into(),
+            service_port: service.port.into(),
+            service_proxy: rest.proxy,
+            service_socket_path: rest.socket_path,
+            service_tagged_addresses: Some(addresses(service)).filter(|all| !all.0.is_empty()),
+            service_tags: Some(texts(&service.tags)),
+            service_weights: service.weights.into(),
+            tagged_addresses: addresses_of(node),
+        }
+    }
+}
+
+impl<'a> CheckServiceNode<'a> {
+    /// As the catalog has it: first the checks of the node, then those of the instance.
+    pub fn new(entry: &'a NodeEntry, instance: &'a Instance, datacenter: &'a Datacenter) -> Self {
+        let of_node = entry.node_checks().map(|check| (check, None));
+        let own = instance.checks.iter().map(|check| (check, Some(instance)));
+        let checks = of_node.chain(own);
+        let checks = checks.map(|(check, owner)| HealthCheck::new(entry, check, owner));
+        Self {
+            checks: filled(checks.collect()),
+            node: Some(Node::new(entry, datacenter)),
+            service: Some(NodeService::new(instance)),
+            doubted: false,
+        }
+    }
+
+    /// Gives the worst status of the checks. An instance without checks passes.
+    pub fn status(&self) -> Status {
+        let statuses = self.checks.iter().flatten().map(HealthCheck::status);
+        statuses.max().unwrap_or(Status::Passing)
+    }
+}
+
+impl From<herald_types::Weights> for Weights {
+    fn from(weights: herald_types::Weights) -> Self {
+        Self {
+            passing: weights.passing.into(),
+            warning: weights.warning.into(),
+        }
+    }
+}
+
+fn addresses(service: &Service) -> Map<'_, ServiceAddress<'_>> {
+    let pairs = service.tagged_addresses.iter().flat_map(|all| all.iter());
+    let pairs = pairs.map(|(name, at)| {
+        let address = ServiceAddress {
+            address: at.address.to_string().into(),
+            port: at.port.into(),
+        };
+        ((&**name).into(), address)
+    });
+    Map(pairs.collect())
+}
+
+record! {
+    /// A node with its services by id.
+    NodeServices<'a> {
+        "Node" node: Option<Node<'a>>,
+        "Services" services: Option<Map<'a, NodeService<'a>>>,
+    }
+}
+
+record! {
+    /// A node and its services.
+    NodeServiceList<'a> {
+        "Node" node: Option<Node<'a>>,
+        "Services" services: Option<Vec<NodeService<'a>>>,
+    }
+}
+
+record! {
+    /// A service of which only the name is told.
+    Named<'a> {
+        "Name" name: Text<'a>,
+    }
+}
+
+record! {
+    /// A service as its own agent shows it.
+    AgentService<'a> {
+        "Kind" kind: Text<'a> => omit_zero,
+        "ID" id: Text<'a>,
+        "Service" service: Text<'a>,
+        "Tags" tags: Option<Vec<Text<'a>>> => list,
+        "Meta" meta: Map<'a, Text<'a>>,
+        "Port" port: i64,
+        "Address" address: Text<'a>,
+        "TaggedAddresses" tagged_addresses: Option<Map<'a, ServiceAddress<'a>>> => omit_empty,
+        "Weights" weights: Option<Weights>,
+        "EnableTagOverride" enable_tag_override: bool,
+        "SocketPath" socket_path: Text<'a> => omit_zero,
+        "Proxy" proxy: Proxy<'a> => filled_proxy,
+        "Connect" connect: ServiceConnect<'a> => omit_zero,
+        "Locality" locality: Option<Locality<'a>> => omit_zero,
+        "ContentHash" content_hash: Option<String> => omit_zero,
+    }
+}
+
+impl<'a> AgentService<'a> {
+    /// Shows `service`, without its hash.
+    pub fn new(service: &'a Service) -> Self {
+        let row = NodeService::plain(service);
+        Self {
+            kind: row.kind,
+            id: row.id,
+            service: row.service,
+            tags: row.tags,
+            meta: row.meta.unwrap_or_default(),
+            port: row.port,
+            address: row.address,
+            tagged_addresses: row.tagged_addresses,
+            weights: row.weights,
+            enable_tag_override: row.enable_tag_override,
+            socket_path: row.socket_path,
+            proxy: row.proxy,
+            connect: row.connect,
+            locality: row.locality,
+            content_hash: None,
+        }
+    }
+}

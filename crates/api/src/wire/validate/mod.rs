@@ -1,0 +1,99 @@
+//! Validates registrations and removals, from HTTP and from agents alike.
+
+use herald_store::catalog::{Deregistration, Registration};
+use herald_types::{
+    Address, Check, CheckType, Datacenter, NodeId, NodeName, Service, Status, Weights,
+};
+
+use super::model::{RegisterError, parse_filled};
+use super::record::is_zero;
+use super::{DeregisterRequest, HealthCheck, Node, NodeService, RegisterRequest};
+
+impl RegisterRequest<'_> {
+    /// Gives the registration, and the datacenter if one is named.
+    pub fn validate(self) -> Result<(Option<Datacenter>, Registration), RegisterError> {
+        if self.node.is_empty() {
+            return Err(RegisterError::NoNode);
+        }
+        if self.address.is_empty() && !self.skip_node_update {
+            return Err(RegisterError::NoAddress);
+        }
+        parse_filled::<NodeId>(&self.id)?;
+        let node = Node {
+            id: self.id,
+            node: self.node,
+            address: self.address,
+            tagged_addresses: self.tagged_addresses,
+            meta: self.node_meta,
+            ..Node::default()
+        };
+        let node = node.into_model()?;
+        let checks = self.checks.into_iter().flatten().chain(self.check);
+        let checks = checks.map(|it| check(it, &node.name));
+        let registration = Registration {
+            skip_node_update: self.skip_node_update,
+            service: self.service.map(service).transpose()?,
+            checks: checks.collect::<Result<_, _>>()?,
+            node,
+        };
+        Ok((datacenter(&self.datacenter)?, registration))
+    }
+}
+
+impl DeregisterRequest<'_> {
+    /// Gives the removal, and the datacenter if one is named. A service id goes before a check id.
+    pub fn validate(self) -> Result<(Option<Datacenter>, Deregistration), RegisterError> {
+        let node = parse_filled(&self.node)?.ok_or(RegisterError::NoNode)?;
+        let deregistration = match (&*self.service_id, &*self.check_id) {
+            ("", "") => Deregistration::Node(node),
+            ("", id) => Deregistration::Check(node, id.parse()?),
+            (id, _) => Deregistration::Service(node, id.parse()?),
+        };
+        Ok((datacenter(&self.datacenter)?, deregistration))
+    }
+}
+
+fn service(row: NodeService<'_>) -> Result<Service, RegisterError> {
+    let tagged = row.tagged_addresses.iter().flat_map(|all| &all.0);
+    for port in [row.port].into_iter().chain(tagged.map(|(_, at)| at.port)) {
+        u16::try_from(port).map_err(|_| RegisterError::Port(port))?;
+    }
+    if row.service.is_empty() && !row.id.is_empty() {
+        return Err(RegisterError::NoServiceName);
+    }
+    if Address::from_text(&row.address).is_unspecified() {
+        return Err(RegisterError::ServiceAddress);
+    }
+    // Go clients send zeros for weights that were not set.
+    if let Some(given) = row.weights.as_ref().filter(|it| !is_zero(*it)) {
+        Weights::validated(given.passing, given.warning)?;
+    }
+    Ok(row.into_model()?)
+}
+
+fn check(mut row: HealthCheck<'_>, node: &NodeName) -> Result<Check, RegisterError> {
+    if !row.node.is_empty() && !row.node.eq_ignore_ascii_case(node.as_str()) {
+        let (check, node) = (row.node.into_owned(), node.to_string());
+        return Err(RegisterError::CheckNode { check, node });
+    }
+    if row.id.is_empty() {
+        row.id.clone_from(&row.name);
+    }
+    if row.status.is_empty() {
+        row.status = Status::Critical.as_str().into();
+    }
+    let mut check = row.into_model()?;
+    check.check_type = match (check.check_type, &check.definition) {
+        (CheckType::Unknown, Some(it)) if !it.http.is_empty() => CheckType::Http,
+        (CheckType::Unknown, Some(it)) if !it.tcp.is_empty() => CheckType::Tcp,
+        (named, _) => named,
+    };
+    Ok(check)
+}
+
+fn datacenter(name: &str) -> Result<Option<Datacenter>, RegisterError> {
+    parse_filled(name).map_err(|_| RegisterError::NoPathToDatacenter)
+}
+
+#[cfg(test)]
+mod tests;

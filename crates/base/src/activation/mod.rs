@@ -1,0 +1,184 @@
+//! Sockets that another program opened for this agent and hands over at its start, as systemd does:
+//! `LISTEN_FDS`, `LISTEN_PID` and `LISTEN_FDNAMES` of `sd_listen_fds(3)`.
+//!
+//! That program keeps them open, so queries that arrive while no agent runs wait for the next one. The
+//! sockets come from a socket unit, or from the agent before, which gave systemd a copy of each (`notify`).
+//! A part that listens on an address asks here before it binds, and stores here what it has bound.
+
+pub mod notify;
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::os::fd::AsFd;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use listenfd::ListenFd;
+
+/// Start of the name under which an agent stores its sockets.
+const STORED: &str = "herald-stored-";
+
+/// Sockets that no listener has taken yet. Clones share them.
+#[derive(Clone, Default)]
+pub struct Sockets {
+    inherited: Arc<Mutex<Vec<InheritedSocket>>>,
+    /// The name under which new sockets are stored; `None` if they are not.
+    store_name: Option<String>,
+}
+
+/// A socket that was handed over.
+#[derive(Debug)]
+struct InheritedSocket {
+    /// `FileDescriptorName=` of the unit, for people.
+    name: String,
+    socket: Socket,
+}
+
+#[derive(Debug)]
+enum Socket {
+    Datagrams(SocketAddr, UdpSocket),
+    Listener(SocketAddr, TcpListener),
+    /// Nothing that an agent listens on.
+    Other,
+}
+
+impl Sockets {
+    /// Takes the sockets that are meant for this process, and removes `LISTEN_FDS` and `LISTEN_PID`,
+    /// so that no program it starts takes them for its own. To be called before the first thread is
+    /// started.
+    pub fn from_environment() -> Self {
+        let mut found = ListenFd::from_env();
+        let names = std::env::var("LISTEN_FDNAMES").unwrap_or_default();
+        let names = names.split(':').map(str::to_owned);
+        let sockets = (0..found.len()).zip(names.chain(std::iter::repeat_with(String::new)));
+        let sockets = sockets.map(|(index, name)| InheritedSocket {
+            name,
+            socket: take(&mut found, index),
+        });
+        Self {
+            inherited: Arc::new(Mutex::new(sockets.collect())),
+            store_name: None,
+        }
+    }
+
+    /// Closes every socket that is not at one of these addresses. `workers` threads read each UDP address.
+    pub fn keep(&mut self, datagrams: &[SocketAddr], listeners: &[SocketAddr], workers: usize) {
+        // Stored sockets fit only the layout that they were bound for, so their name tells it. A free port
+        // differs at each start.
+        let layout = crc32c::crc32c(format!("{datagrams:?} {listeners:?} {workers}").as_bytes());
+        let has_fixed_ports = listeners.iter().all(|address| address.port() != 0);
+        self.store_name = has_fixed_ports.then(|| format!("{STORED}{layout:08x}"));
+        self.release_outdated();
+
+        self.lock().retain(|handed| {
+            let is_wanted = match &handed.socket {
+                Socket::Datagrams(address, _) => datagrams.contains(address),
+                Socket::Listener(address, _) => listeners.contains(address),
+                Socket::Other => false,
+            };
+            if !is_wanted {
+                tracing::warn!(
+                    target: "herald::agent",
+                    "closed a socket that was handed over, since nothing is configured to listen there: {handed}"
+                );
+            }
+            is_wanted
+        });
+    }
+
+    /// Has systemd keep a copy of `socket` for the next agent.
+    pub fn store(&self, socket: &impl AsFd) {
+        if let Some(name) = &self.store_name {
+            notify::store(name, socket.as_fd());
+        }
+    }
+
+    /// Takes the UDP sockets at `address` that were handed over.
+    pub fn datagrams(&self, address: SocketAddr) -> Vec<UdpSocket> {
+        let is_it = |handed: &InheritedSocket| matches!(handed.socket, Socket::Datagrams(at, _) if at == address);
+        let next = || match self.remove(is_it)? {
+            Socket::Datagrams(_, socket) => Some(socket),
+            _ => None,
+        };
+        std::iter::from_fn(next).collect()
+    }
+
+    /// The TCP listener at `address`, if one was handed over.
+    pub fn listener(&self, address: SocketAddr) -> Option<TcpListener> {
+        let is_it = |handed: &InheritedSocket| matches!(handed.socket, Socket::Listener(at, _) if at == address);
+        match self.remove(is_it)? {
+            Socket::Listener(_, listener) => Some(listener),
+            _ => None,
+        }
+    }
+
+    /// Closes the sockets that an agent with another layout has stored, here and in systemd.
+    fn release_outdated(&self) {
+        let is_outdated = |handed: &mut InheritedSocket| {
+            handed.name.starts_with(STORED) && Some(&handed.name) != self.store_name.as_ref()
+        };
+        let names: BTreeSet<String> = self
+            .lock()
+            .extract_if(.., is_outdated)
+            .map(|handed| handed.name)
+            .collect();
+        for name in names {
+            notify::release(&name);
+        }
+    }
+
+    fn remove(&self, is_it: impl Fn(&InheritedSocket) -> bool) -> Option<Socket> {
+        let mut sockets = self.lock();
+        let index = sockets.iter().position(is_it)?;
+        let handed = sockets.remove(index);
+        tracing::info!(target: "herald::agent", "listening on a socket that was handed over: {handed}");
+        Some(handed.socket)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Vec<InheritedSocket>> {
+        self.inherited
+            .lock()
+            .expect("no holder of this lock panics")
+    }
+}
+
+/// The descriptor at `index`. What is no socket of an address is closed.
+fn take(found: &mut ListenFd, index: usize) -> Socket {
+    if let Ok(Some(socket)) = found.take_udp_socket(index)
+        && let Ok(address) = socket.local_addr()
+    {
+        return Socket::Datagrams(address, socket);
+    }
+    if let Ok(Some(listener)) = found.take_tcp_listener(index)
+        && let Ok(address) = listener.local_addr()
+    {
+        return Socket::Listener(address, listener);
+    }
+    if let Ok(Some(descriptor)) = found.take_raw_fd(index) {
+        // One that is not open is closed already.
+        let _ = nix::unistd::close(descriptor);
+    }
+    Socket::Other
+}
+
+impl fmt::Display for InheritedSocket {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.socket {
+            Socket::Datagrams(address, _) => write!(formatter, "{address} (udp)")?,
+            Socket::Listener(address, _) => write!(formatter, "{address} (tcp)")?,
+            Socket::Other => formatter.write_str("neither UDP nor TCP")?,
+        }
+        if self.name.is_empty() {
+            return Ok(());
+        }
+        write!(formatter, ", named {:?}", self.name)
+    }
+}
+
+impl fmt::Debug for Sockets {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let sockets = self.lock();
+        let texts = sockets.iter().map(ToString::to_string);
+        formatter.debug_list().entries(texts).finish()
+    }
+}

@@ -1,0 +1,43 @@
+//! Messages to the service manager, as in `sd_notify(3)`. Without `NOTIFY_SOCKET` none is sent.
+
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
+
+use nix::poll::{PollFd, PollFlags, poll};
+use sd_notify::NotifyState::{Custom, FdName, FdStore, FdStoreRemove, Ready};
+use sd_notify::{notify, notify_with_fds};
+
+use crate::log::optional;
+
+/// Longest wait for the manager to work through the messages.
+const BARRIER_MILLISECONDS: u16 = 2_000;
+
+/// Reports that the sockets are open and the data directory is read.
+pub fn ready() {
+    optional("reporting readiness to systemd", notify(&[Ready]));
+}
+
+/// Gives the manager a copy of `socket`, which it hands to the next agent.
+pub(super) fn store(name: &str, socket: BorrowedFd<'_>) {
+    // Without `FDPOLL=0`, systemd drops a socket at its first error.
+    let stored = notify_with_fds(&[FdStore, FdName(name), Custom("FDPOLL=0")], &[socket]);
+    optional("storing sockets in systemd", stored);
+}
+
+/// Has the manager close its copies of the sockets `name`, and waits for that: their ports are needed.
+pub(super) fn release(name: &str) {
+    let released = notify(&[FdStoreRemove, FdName(name)]).and_then(|()| barrier());
+    optional("releasing sockets in systemd", released);
+}
+
+/// Waits until the manager has acted on all earlier messages: it then closes the pipe.
+fn barrier() -> io::Result<()> {
+    let (reader, writer) = io::pipe()?;
+    notify_with_fds(&[Custom("BARRIER=1")], &[writer.as_fd()])?;
+    drop(writer);
+    poll(
+        &mut [PollFd::new(reader.as_fd(), PollFlags::POLLIN)],
+        BARRIER_MILLISECONDS,
+    )?;
+    Ok(())
+}

@@ -1,0 +1,422 @@
+//! Takes values out of a tree, field by field.
+//!
+//! A reader does not stop at a mistake. It notes the mistake and goes on with the default value, so that
+//! an operator learns of all mistakes in a file at once. Keys match in any case, and a known key with
+//! `null` is the same as a missing one.
+
+use std::borrow::Cow;
+use std::cell::{Cell, RefCell};
+use std::fmt::Display;
+use std::mem;
+
+use super::problem::{Complaint, Problem, cut, joined, nearest, shown};
+use super::tree::{Entry, Node, Value};
+
+/// Most items of a list in a body, and most tags or checks of a service. More would hold up the
+/// writer of the catalog.
+pub const LIST_LENGTH_MAX: usize = 1_024;
+
+/// Most mistakes that are reported for one document.
+const PROBLEMS_MAX: usize = 100;
+
+/// The kind of a document, which decides what is accepted and how mistakes are worded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Dialect {
+    /// A configuration file. A list of one stands for its item, as converters from HCL write it.
+    File,
+    /// A request body whose unknown fields are refused, as at `/v1/agent`.
+    StrictBody,
+    /// A request body whose unknown fields are skipped, as at `/v1/catalog`.
+    LenientBody,
+    /// A line of the journal. Unknown fields are skipped, and maps are lists of pairs.
+    Journal,
+}
+
+/// A type that can be the value of a field.
+pub trait FromField: Sized {
+    /// Gives `None` if the value says nothing, or after noting a mistake.
+    fn from_field(field: &mut Field<'_>) -> Option<Self>;
+}
+
+/// Reads a document with `reader`. Also gives the path of an unknown field that was skipped, followed by
+/// the nearest known name if there is one.
+///
+/// # Errors
+/// At least one mistake: those of a file by line, others in the order in which they were found.
+pub fn read<T>(
+    node: Node,
+    dialect: Dialect,
+    reader: impl FnOnce(&mut Fields<'_>) -> T,
+) -> Result<(T, Option<String>), Vec<Problem>> {
+    let report = Report {
+        dialect,
+        count: Cell::new(0),
+        problems: RefCell::default(),
+        skipped: Cell::new(None),
+    };
+    let mut fields = report.field("", Step::Key("".into()), node).open(&report);
+    let value = reader(&mut fields);
+    fields.finish();
+    let mut problems = report.problems.take();
+    if problems.is_empty() {
+        return Ok((value, report.skipped.take()));
+    }
+    if dialect == Dialect::File {
+        problems.sort_by_key(Problem::rank);
+    }
+    Err(problems)
+}
+
+/// The findings about one document.
+struct Report {
+    dialect: Dialect,
+    /// Counts all mistakes, also those beyond [`PROBLEMS_MAX`].
+    count: Cell<usize>,
+    problems: RefCell<Vec<Problem>>,
+    skipped: Cell<Option<String>>,
+}
+
+impl Report {
+    fn field<'a>(&'a self, parent: &'a str, step: Step<'a>, node: Node) -> Field<'a> {
+        Field {
+            node,
+            report: self,
+            parent,
+            step,
+        }
+    }
+
+    fn note(&self, problem: impl FnOnce() -> Problem) {
+        if self.count.replace(self.count.get() + 1) < PROBLEMS_MAX {
+            self.problems.borrow_mut().push(problem());
+        }
+    }
+}
+
+/// One value of a document, with the path that complaints name.
+pub struct Field<'a> {
+    pub node: Node,
+    report: &'a Report,
+    parent: &'a str,
+    step: Step<'a>,
+}
+
+/// The last part of a path.
+enum Step<'a> {
+    Key(Cow<'a, str>),
+    Item(usize),
+}
+
+impl Field<'_> {
+    /// Gives the kind of the document.
+    pub fn dialect(&self) -> Dialect {
+        self.report.dialect
+    }
+
+    /// Reads the value as a `T`.
+    pub fn get<T: FromField>(&mut self) -> Option<T> {
+        T::from_field(self)
+    }
+
+    /// Notes a mistake in this value, and gives `None`.
+    pub fn refuse<T>(&self, message: impl Display) -> Option<T> {
+        self.report
+            .note(|| Problem::at(self.node.place.clone(), message.to_string()).below(&self.path()));
+        None
+    }
+
+    /// Notes the error of `result` as a mistake in this value.
+    pub fn accept<T>(&self, result: Result<T, impl Display>) -> Option<T> {
+        result.map_or_else(|error| self.refuse(error), Some)
+    }
+
+    /// Refuses a value of the wrong kind. Files and bodies have their own words for the right one.
+    pub(super) fn expected<T>(&self, in_file: &str, in_body: &str) -> Option<T> {
+        self.refuse(match self.dialect() {
+            Dialect::File => format!("expected {in_file}, found {}", self.describe()),
+            _ => format!("expected {in_body}, got {}", self.describe()),
+        })
+    }
+
+    /// Reads an object with `reader`, which takes every field that it knows.
+    pub fn object<T>(&mut self, reader: impl FnOnce(&mut Fields<'_>) -> T) -> Option<T> {
+        let (before, is_null) = (self.report.count.get(), self.node.value == Value::Null);
+        let mut fields = self.open(self.report);
+        let value = reader(&mut fields);
+        fields.finish();
+        // Half an object would only cause further complaints.
+        (!is_null && self.report.count.get() == before).then_some(value)
+    }
+
+    /// Reads a list, with `reader` for each item.
+    pub fn list<T>(
+        &mut self,
+        mut reader: impl FnMut(&mut Field<'_>) -> Option<T>,
+    ) -> Option<Vec<T>> {
+        let (items, path) = (self.items()?, self.path());
+        let is_file = self.dialect() == Dialect::File;
+        let items = items.into_iter().enumerate();
+        let items = items.filter(|(_, node)| !(is_file && node.value == Value::Null));
+        let fields = items.map(|(at, node)| self.report.field(&path, Step::Item(at), node));
+        Some(fields.filter_map(|mut item| reader(&mut item)).collect())
+    }
+
+    /// Reads a list of objects. In a file one object may stand for the list.
+    pub fn several<T>(
+        &mut self,
+        mut reader: impl FnMut(&mut Field<'_>) -> Option<T>,
+    ) -> Option<Vec<T>> {
+        match (self.dialect(), &self.node.value) {
+            (Dialect::File, Value::Object(_)) => Some(vec![reader(self)?]),
+            _ => self.list(reader),
+        }
+    }
+
+    /// Reads an object with free keys, in the order given, with `reader` for each value.
+    pub fn map<T>(
+        &mut self,
+        mut reader: impl FnMut(&mut Field<'_>) -> Option<T>,
+    ) -> Option<Vec<(String, T)>> {
+        let (pairs, path) = (self.pairs()?, self.path());
+        let pairs = pairs.into_iter().filter_map(|(key, node)| {
+            let value = reader(&mut self.report.field(&path, Step::Key((&key).into()), node))?;
+            Some((key, value))
+        });
+        Some(pairs.collect())
+    }
+
+    fn items(&mut self) -> Option<Vec<Node>> {
+        let is_body = matches!(self.dialect(), Dialect::StrictBody | Dialect::LenientBody);
+        match &mut self.node.value {
+            Value::List(items) if is_body && items.len() > LIST_LENGTH_MAX => {
+                let count = items.len();
+                self.refuse(format!(
+                    "{count} elements, at most {LIST_LENGTH_MAX} are allowed"
+                ))
+            }
+            Value::List(items) => Some(mem::take(items)),
+            Value::Null if is_body => Some(Vec::new()),
+            _ => self.expected("a list", "a list"),
+        }
+    }
+
+    fn pairs(&mut self) -> Option<Vec<(String, Node)>> {
+        if self.dialect() == Dialect::Journal {
+            return self.list(|pair| match &mut pair.items()?[..] {
+                [key, value] => Some((key.to_json().as_str()?.to_owned(), mem::take(value))),
+                _ => pair.refuse("expected a key and a value"),
+            });
+        }
+        let entries = self.entries()?.into_iter();
+        Some(entries.map(|entry| (entry.key, entry.node)).collect())
+    }
+
+    fn entries(&mut self) -> Option<Vec<Entry>> {
+        match &mut self.node.value {
+            Value::Object(entries) => Some(mem::take(entries)),
+            Value::Null if self.report.dialect != Dialect::File => None,
+            _ => self.expected("an object", "an object"),
+        }
+    }
+
+    fn open<'r>(&mut self, report: &'r Report) -> Fields<'r> {
+        Fields {
+            report,
+            path: self.path(),
+            left: self.entries().unwrap_or_default(),
+            known: Vec::new(),
+            aliases: Vec::new(),
+            sections: Vec::new(),
+        }
+    }
+
+    fn path(&self) -> String {
+        match (&self.step, self.dialect()) {
+            (Step::Key(key), _) => joined(self.parent, &shown(key)),
+            (Step::Item(at), Dialect::File) => format!("{}.item {}", self.parent, at + 1),
+            (Step::Item(at), _) => format!("{}[{at}]", self.parent),
+        }
+    }
+
+    fn describe(&self) -> String {
+        match &self.node.value {
+            Value::Null | Value::Boolean(_) | Value::Number(_) => self.node.to_json().to_string(),
+            Value::Text(text) if self.dialect() == Dialect::File => format!("string {text:?}"),
+            Value::Text(text) => format!("the string {}", cut(text)),
+            Value::List(_) => "a list".to_owned(),
+            Value::Object(_) => "an object".to_owned(),
+        }
+    }
+}
+
+/// The fields of one object that have not been taken yet.
+///
+/// A name of the HTTP API also matches with underscores, except in a lenient body: `TLSSkipVerify` is
+/// `tls_skip_verify`. So one reader serves bodies and files.
+pub struct Fields<'a> {
+    report: &'a Report,
+    path: String,
+    left: Vec<Entry>,
+    /// The names that were asked for, to guess what a misspelt key means.
+    known: Vec<&'static str>,
+    /// Names with a second spelling each.
+    aliases: Vec<(&'static str, &'static str)>,
+    sections: Vec<(&'static str, Fields<'a>)>,
+}
+
+impl Fields<'_> {
+    /// Gives the kind of the document.
+    pub fn dialect(&self) -> Dialect {
+        self.report.dialect
+    }
+
+    /// Reads a field, or gives the default of its type.
+    pub fn get<T: FromField + Default>(&mut self, name: &'static str) -> T {
+        self.with(name, T::from_field)
+    }
+
+    /// Reads a field with `reader`, or gives the default of its type.
+    pub fn with<T: Default>(
+        &mut self,
+        name: &'static str,
+        reader: impl FnOnce(&mut Field<'_>) -> Option<T>,
+    ) -> T {
+        self.take(name)
+            .as_mut()
+            .and_then(reader)
+            .unwrap_or_default()
+    }
+
+    /// Reads a field that holds an object.
+    pub fn object<T>(
+        &mut self,
+        name: &'static str,
+        reader: impl FnOnce(&mut Fields<'_>) -> T,
+    ) -> Option<T> {
+        self.take(name)?.object(reader)
+    }
+
+    /// Takes a field out of the object.
+    pub fn take(&mut self, name: &'static str) -> Option<Field<'_>> {
+        // Once all fields are taken, none can turn out to be misspelt.
+        if self.dialect() != Dialect::Journal && !self.left.is_empty() {
+            self.known.push(name);
+        }
+        self.remove(name)
+    }
+
+    /// Takes a field that is never suggested for a misspelt key. Of several in a body the last counts.
+    pub fn remove(&mut self, name: &'static str) -> Option<Field<'_>> {
+        #[cfg(any(test, feature = "test-support"))]
+        super::shape::note(&self.left, name);
+        let (report, mut found) = (self.report, None::<Entry>);
+        let is_file = report.dialect == Dialect::File;
+        let alias = self.aliases.iter().find(|(known, _)| *known == name);
+        let is_named = |it: &mut Entry| {
+            spells(&it.key, name, report.dialect)
+                || alias.is_some_and(|(_, other)| spells(&it.key, other, report.dialect))
+        };
+        for entry in self.left.extract_if(.., is_named) {
+            if let Some(first) = found.as_ref().filter(|_| is_file) {
+                let twice = format!("is given twice, first as {:?}", first.key);
+                let path = joined(&self.path, &entry.key);
+                report.note(|| Problem::at(entry.place, twice).below(&path));
+            } else if is_file || entry.node.value != Value::Null {
+                found = Some(entry);
+            }
+        }
+        let Entry { key, node, .. } = found.filter(|it| it.node.value != Value::Null)?;
+        let step = Step::Key(if is_file { key.into() } else { name.into() });
+        Some(report.field(&self.path, step, node))
+    }
+
+    /// Drops fields that are known but have no effect, whatever their values.
+    pub fn skip(&mut self, names: &[&'static str]) {
+        for name in names {
+            self.remove(name);
+        }
+    }
+
+    /// Has the key `other` count as `name`.
+    pub fn alias(&mut self, other: &'static str, name: &'static str) {
+        #[cfg(any(test, feature = "test-support"))]
+        super::shape::note(&self.left, other);
+        self.known.push(other);
+        self.aliases.push((name, other));
+    }
+
+    /// Opens the object at a path such as `tls.defaults`. Several readers may take fields from it.
+    pub fn section(&mut self, path: &'static str) -> &mut Self {
+        if path.is_empty() {
+            return self;
+        }
+        let (name, rest) = path.split_once('.').unwrap_or((path, ""));
+        let open = self.sections.iter().position(|(open, _)| *open == name);
+        let at = open.unwrap_or(self.sections.len());
+        if open.is_none() {
+            let report = self.report;
+            let mut missing = report.field("", Step::Key(name.into()), Node::default());
+            missing.node.value = Value::Object(Vec::new());
+            let section = self.take(name).unwrap_or(missing).open(report);
+            self.sections.push((name, section));
+        }
+        self.sections[at].1.section(rest)
+    }
+
+    /// Reports the fields that no reader has taken.
+    fn finish(self) {
+        let path = |entry: &Entry| joined(&self.path, &shown(&entry.key));
+        if let Dialect::File | Dialect::StrictBody = self.dialect() {
+            for entry in &self.left {
+                self.report.note(|| Problem {
+                    place: entry.place.clone(),
+                    path: path(entry),
+                    complaint: Complaint::UnknownKey(self.meant(&entry.key)),
+                });
+            }
+        } else if let Some(entry) = self.left.first() {
+            let advice = self.meant(&entry.key);
+            let advice = advice.map(|meant| format!(" (did you mean {meant}?)"));
+            let skipped = path(entry) + &advice.unwrap_or_default();
+            self.report.skipped.set(Some(skipped));
+        }
+        for (_, section) in self.sections {
+            section.finish();
+        }
+    }
+
+    fn meant(&self, key: &str) -> Option<String> {
+        if self.dialect() != Dialect::File {
+            return nearest(key, &self.known).map(str::to_owned);
+        }
+        let known: Vec<_> = self.known.iter().map(|name| snake_case(name)).collect();
+        let known: Vec<_> = known.iter().map(String::as_str).collect();
+        nearest(key, &known).map(str::to_owned)
+    }
+}
+
+/// Whether `key` is a spelling of `name`.
+fn spells(key: &str, name: &str, dialect: Dialect) -> bool {
+    if key.len() <= name.len() {
+        return key.eq_ignore_ascii_case(name);
+    }
+    let is_loose = dialect != Dialect::LenientBody && name.starts_with(char::is_uppercase);
+    let lower = |octet: u8| octet.to_ascii_lowercase();
+    let letters = key.bytes().filter(|octet| *octet != b'_');
+    is_loose && letters.map(lower).eq(name.bytes().map(lower))
+}
+
+/// Spells a name of the HTTP API as files do: `TLSSkipVerify` becomes `tls_skip_verify`.
+pub fn snake_case(name: &str) -> String {
+    let mut key = String::new();
+    for (at, letter) in name.char_indices() {
+        let (before, after) = (&name[..at], &name[at + 1..]);
+        let ends_acronym =
+            before.ends_with(char::is_uppercase) && after.starts_with(char::is_lowercase);
+        if letter.is_uppercase() && (before.ends_with(char::is_lowercase) || ends_acronym) {
+            key.push('_');
+        }
+        key.push(letter.to_ascii_lowercase());
+    }
+    key
+}

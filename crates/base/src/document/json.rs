@@ -1,0 +1,256 @@
+//! Parses JSON into a tree, within bounds.
+
+use std::cell::{Cell, RefCell};
+use std::sync::Arc;
+use std::{fmt, io};
+
+use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
+use serde_json::Number;
+
+use super::problem::{Problem, shown};
+use super::tree::{DEPTH_MAX, Entry, Node, Place, Value};
+
+/// Most values in one body: a tree takes several times the octets of its text.
+const VALUES_MAX: usize = 200_000;
+
+/// Parses the first value of a request body. Clients of Consul rely on the rest being ignored.
+pub fn parse_body(text: &[u8]) -> Result<Node, Problem> {
+    parse(text, VALUES_MAX)
+}
+
+/// Parses the first value of `text`, without places. It may hold `values_max` values.
+pub fn parse(text: &[u8], values_max: usize) -> Result<Node, Problem> {
+    let parser = Parser {
+        values_max,
+        ..Parser::default()
+    };
+    let node = parser.deserialize(&mut serde_json::Deserializer::from_slice(text));
+    node.map_err(|error| match error.is_eof() {
+        true if text.trim_ascii().is_empty() => Problem::about("", "EOF"),
+        true => Problem::about("", "unexpected EOF"),
+        false => Problem::about(&shown(&parser.keys.take().join(".")), error.to_string()),
+    })
+}
+
+/// Parses a whole file, and gives each value its line.
+pub fn parse_file(source: &str, text: &str) -> Result<Node, Problem> {
+    let parser = Parser {
+        source: Some(source.into()),
+        line: Cell::new(1),
+        values_max: usize::MAX,
+        ..Parser::default()
+    };
+    let lines = (1..).zip(text.split_inclusive('\n'));
+    let lines = lines.inspect(|(number, _)| parser.line.set(*number));
+    let octets = OctetReader(lines.flat_map(|(_, line)| line.bytes()));
+    let mut json = serde_json::Deserializer::from_reader(octets);
+    let node = parser
+        .deserialize(&mut json)
+        .and_then(|node| json.end().map(|()| node));
+    node.map_err(|error| {
+        // A value that a line feed cuts off is reported at the start of the next line.
+        let line = error.line() - usize::from(error.column() == 0 && error.line() > 1);
+        let text = error.to_string();
+        let (reason, _) = text.rsplit_once(" at line ").unwrap_or((&text, ""));
+        Problem::at(
+            Place::new(source, Some(line)),
+            format!("not valid JSON: {reason}"),
+        )
+    })
+}
+
+/// Hands over one octet at a time, so that the line of the last one is where the parser is.
+struct OctetReader<I>(I);
+
+impl<I: Iterator<Item = u8>> io::Read for OctetReader<I> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0.next().as_slice().read(buffer)
+    }
+}
+
+#[derive(Default)]
+struct Parser {
+    source: Option<Arc<str>>,
+    line: Cell<usize>,
+    /// The keys that lead to the current value; they stay behind after a mistake.
+    keys: RefCell<Vec<String>>,
+    depth: Cell<usize>,
+    values: Cell<usize>,
+    values_max: usize,
+}
+
+impl Parser {
+    fn place(&self) -> Place {
+        let place = |source| Place::new(source, Some(self.line.get()));
+        let mut place = self.source.clone().map(place).unwrap_or_default();
+        place.change(|origin| origin.position = self.values.get());
+        place
+    }
+
+    fn node(&self, value: Value) -> Node {
+        let place = self.place();
+        Node { place, value }
+    }
+
+    /// Makes the node of a list or object, whose place is that of its opening bracket.
+    fn nested<E: Error>(&self, members: impl FnOnce() -> Result<Value, E>) -> Result<Node, E> {
+        let (place, depth) = (self.place(), self.depth.get());
+        if depth == DEPTH_MAX {
+            return Err(E::custom(format!("nested deeper than {DEPTH_MAX} levels")));
+        }
+        self.depth.set(depth + 1);
+        let value = members()?;
+        self.depth.set(depth);
+        Ok(Node { place, value })
+    }
+}
+
+impl<'de> DeserializeSeed<'de> for &Parser {
+    type Value = Node;
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Node, D::Error> {
+        if self.values.replace(self.values.get() + 1) == self.values_max {
+            let limit = format!("more than {} values in one body", self.values_max);
+            return Err(D::Error::custom(limit));
+        }
+        deserializer.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for &Parser {
+    type Value = Node;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a JSON value")
+    }
+
+    fn visit_unit<E>(self) -> Result<Node, E> {
+        Ok(self.node(Value::Null))
+    }
+
+    fn visit_bool<E>(self, value: bool) -> Result<Node, E> {
+        Ok(self.node(Value::Boolean(value)))
+    }
+
+    fn visit_i64<E>(self, value: i64) -> Result<Node, E> {
+        Ok(self.node(Value::Number(value.into())))
+    }
+
+    fn visit_u64<E>(self, value: u64) -> Result<Node, E> {
+        Ok(self.node(Value::Number(value.into())))
+    }
+
+    fn visit_f64<E>(self, value: f64) -> Result<Node, E> {
+        Ok(self.node(Number::from_f64(value).map_or(Value::Null, Value::Number)))
+    }
+
+    fn visit_str<E>(self, value: &str) -> Result<Node, E> {
+        Ok(self.node(Value::Text(value.to_owned())))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Node, A::Error> {
+        let items = std::iter::from_fn(|| items.next_element_seed(self).transpose());
+        self.nested(|| items.collect::<Result<_, _>>().map(Value::List))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<Node, A::Error> {
+        self.nested(|| {
+            let mut entries = Vec::new();
+            while let Some(key) = members.next_key()? {
+                self.keys.borrow_mut().push(key);
+                let (place, node) = (self.place(), members.next_value_seed(self)?);
+                let key = self.keys.borrow_mut().pop().unwrap_or_default();
+                entries.push(Entry {
+                    key,
+                    place,
+                    node,
+                    replaces: None,
+                });
+            }
+            Ok(Value::Object(entries))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn decode(text: &[u8]) -> Result<Value, Problem> {
+        parse_body(text).map(|node| node.value)
+    }
+
+    fn error(text: &str) -> String {
+        decode(text.as_bytes()).unwrap_err().in_body()
+    }
+
+    #[test]
+    fn the_first_value_counts_and_the_rest_is_ignored() {
+        assert_eq!(decode(b"{} junk"), Ok(Value::Object(Vec::new())));
+        assert_eq!(decode(b" 1 2"), Ok(Value::Number(1.into())));
+    }
+
+    #[test]
+    fn numbers_keep_their_kind() {
+        assert_eq!(
+            decode(b"18446744073709551615"),
+            Ok(Value::Number(u64::MAX.into()))
+        );
+        assert_eq!(
+            decode(b"-9223372036854775808"),
+            Ok(Value::Number(i64::MIN.into()))
+        );
+        assert_eq!(
+            decode(b"80.0"),
+            Ok(Value::Number(Number::from_f64(80.0).unwrap()))
+        );
+        assert_eq!(
+            decode(b"1e2"),
+            Ok(Value::Number(Number::from_f64(100.0).unwrap()))
+        );
+    }
+
+    #[test]
+    fn missing_and_cut_bodies_are_told_apart() {
+        assert_eq!(error(""), "EOF");
+        assert_eq!(error(" \n"), "EOF");
+        assert_eq!(error("{\"a\":"), "unexpected EOF");
+        assert_eq!(error("[1,"), "unexpected EOF");
+    }
+
+    #[test]
+    fn errors_name_the_field() {
+        for bad in ["NaN", "\"\\ud800\"", "1e999", "Infinity", "nul"] {
+            let text = format!("{{\"Service\":{{\"Port\":{bad}}}}}");
+            assert!(
+                error(&text).starts_with("field Service.Port: "),
+                "{}",
+                error(&text)
+            );
+        }
+    }
+
+    #[test]
+    fn depth_is_bounded() {
+        let deep = |depth: usize| format!("{}{}", "[".repeat(depth), "]".repeat(depth));
+        assert!(decode(deep(DEPTH_MAX).as_bytes()).is_ok());
+        assert!(error(&deep(DEPTH_MAX + 1)).contains("deeper than 32 levels"));
+        let objects = "{\"Meta\":".repeat(10_000);
+        assert!(error(&objects).starts_with("field Meta.Meta"));
+    }
+
+    #[test]
+    fn the_number_of_values_is_bounded() {
+        let many = format!("[{}1]", "1,".repeat(VALUES_MAX));
+        assert!(error(&many).contains("more than 200000 values"));
+    }
+
+    proptest! {
+        #[test]
+        fn any_octets_are_read_or_refused(octets in proptest::collection::vec(any::<u8>(), 0..200)) {
+            let _ = decode(&octets);
+        }
+    }
+}

@@ -1,0 +1,418 @@
+//! Declares a configuration key once: on the field that it sets, in the part that it steers.
+//!
+//! The declaration gives meaning, default and range, whether a reload changes the field, and the name
+//! under which `/v1/agent/self` shows it. `config` puts the parts together.
+
+use std::fmt::Display;
+use std::net::SocketAddr;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+pub use serde_json::Value as Json;
+use serde_json::json;
+
+use super::fields::{Field, Fields, FromField};
+use super::tree::{Entry, Value};
+use herald_types::duration;
+
+/// Defines a struct of settings with its defaults and its [`Keys`].
+///
+/// ```text
+/// keys! {
+///     pub struct Limits {
+///         /// Most services.
+///         services_max: usize = 65_536,
+///         /// Most octets of output.
+///         output_octets_max: usize = 4_096 => integer("output_max", 1..=9_999).reloads(),
+///     }
+/// }
+/// ```
+///
+/// A field without `=` starts as the default of its type, and `=>` gives its [`Key`]. The struct gets
+/// `Default`; or a constructor if `fn new(…);` follows it, whose arguments the defaults may use.
+///
+/// The doc comment of a key is its text in `docs/configuration.md`. It ends with `Default: ….` where the
+/// field's first value is not what an operator would write.
+#[macro_export]
+macro_rules! keys {
+    (
+        $(#[$attribute:meta])*
+        $visible:vis struct $name:ident {
+            $($(#[doc = $doc:literal])* $field:ident: $kind:ty $(= $default:expr)? $(=> $key:expr)?,)*
+        }
+        $($constructor:tt)*
+    ) => {
+        $(#[$attribute])*
+        $visible struct $name {$(
+            $(#[doc = $doc])*
+            $(#[doc = concat!("\n\nDefault: `", stringify!($default), "`.")])?
+            $(#[doc = concat!("\n\nConfigured by `", stringify!($key), "`.")])?
+            $visible $field: $kind,
+        )*}
+        keys!(@new $name { $($field: keys!(@default $kind $(= $default)?),)* } $($constructor)*);
+        keys!(@documented $name $($field: $kind, [$($doc),*] $(=> $key)?,)*);
+    };
+    (@documented $name:ident $($field:ident: $kind:ty, $doc:tt $(=> $key:expr)?,)*) => {
+        keys!(@keys $name $($($field: $kind, $doc => $key,)?)*);
+    };
+    (@default $kind:ty) => { <$kind>::default() };
+    (@default $kind:ty = $default:expr) => { $default };
+    (@new $name:ident $fields:tt) => {
+        impl Default for $name {
+            fn default() -> Self { Self $fields }
+        }
+    };
+    (@new $name:ident $fields:tt $visible:vis fn new $arguments:tt;) => {
+        impl $name {
+            /// Gives the defaults.
+            $visible fn new $arguments -> Self { Self $fields }
+        }
+    };
+    (@keys $name:ident $($field:ident: $kind:ty, $doc:tt => $key:expr,)*) => {
+        const _: () = {
+            use $crate::document::keys::*;
+
+            struct KeyOf;
+            impl KeyOf {
+                $(fn $field() -> Key<$kind> { $key })*
+            }
+
+            impl Keys for $name {
+                fn read(source: &mut Source<'_, '_>) -> Setter<Self> {
+                    $(let $field = KeyOf::$field().read(source);)*
+                    Box::new(move |settings| { $($field(&mut settings.$field);)* })
+                }
+
+                fn reload(&mut self, new: &Self) {
+                    $((KeyOf::$field().reload)(&mut self.$field, &new.$field);)*
+                }
+
+                fn show(&self, shown: &mut Json) {
+                    $((KeyOf::$field().show)(&self.$field, shown);)*
+                }
+
+                $crate::if_test_support! {
+                    fn describe(&self) -> Vec<Description> {
+                        [$(KeyOf::$field().describe(&$doc, &self.$field)),*].concat()
+                    }
+                }
+            }
+        };
+    };
+}
+pub use keys as declare;
+
+/// Expands to its input with the feature `test-support`. A `cfg` inside `keys!` would test the
+/// features of the calling crate.
+#[cfg(any(test, feature = "test-support"))]
+#[doc(hidden)]
+#[macro_export]
+macro_rules! if_test_support {
+    ($item:item) => {
+        $item
+    };
+}
+
+#[cfg(not(any(test, feature = "test-support")))]
+#[doc(hidden)]
+#[macro_export]
+macro_rules! if_test_support {
+    ($item:item) => {};
+}
+
+/// Settings that have configuration keys.
+pub trait Keys: Sized + 'static {
+    /// Takes the keys out of a configuration, and validates their values.
+    fn read(source: &mut Source<'_, '_>) -> Setter<Self>;
+
+    /// Takes over from `new` the fields that a running agent can change.
+    fn reload(&mut self, new: &Self);
+
+    /// Adds the fields that `/v1/agent/self` shows. Secrets are never among them.
+    fn show(&self, shown: &mut Json);
+
+    /// Describes the keys for the reference, with the present values as their defaults.
+    #[cfg(any(test, feature = "test-support"))]
+    fn describe(&self) -> Vec<Description>;
+}
+
+/// The declaration of a key, as the reference needs it.
+#[cfg(any(test, feature = "test-support"))]
+#[derive(Clone)]
+pub struct Description {
+    pub names: &'static str,
+    pub doc: String,
+    /// The field's value as `Debug` writes it.
+    pub value: String,
+    pub reloads: bool,
+}
+
+/// Sets the values that were read. It runs later, since defaults may depend on other keys.
+pub type Setter<T> = Box<dyn FnOnce(&mut T)>;
+
+/// A configuration while the parts take their keys.
+pub struct Source<'a, 'r> {
+    pub fields: &'a mut Fields<'r>,
+    /// Whether the WAN pool is being read: of two names, `lan|wan`, the second one counts then.
+    pub is_wan: bool,
+    /// The names of all keys that a reload changes.
+    pub reloaded: Vec<&'static str>,
+}
+
+impl Source<'_, '_> {
+    /// Takes the value of a key such as `ports.dns`.
+    pub fn take(&mut self, names: &'static str) -> Option<Field<'_>> {
+        let (lan, wan) = names.split_once('|').unwrap_or((names, names));
+        let path = if self.is_wan { wan } else { lan };
+        let (section, name) = path.rsplit_once('.').unwrap_or(("", path));
+        self.fields.section(section).take(name)
+    }
+}
+
+type Reader<T> = Box<dyn FnOnce(&mut Source<'_, '_>) -> Setter<T>>;
+type Presenter<T> = Box<dyn FnOnce(&T, &mut Json)>;
+
+/// The declaration of a key. At first it needs a restart, and is not shown.
+pub struct Key<T> {
+    names: &'static str,
+    reloads: bool,
+    pub reader: Reader<T>,
+    pub reload: fn(&mut T, &T),
+    pub show: Presenter<T>,
+    #[cfg(any(test, feature = "test-support"))]
+    describe_part: fn(&T) -> Vec<Description>,
+}
+
+impl<T: 'static> Key<T> {
+    /// Declares a field that `reader` makes of the keys `names`, which have `|` between them.
+    pub fn new(
+        names: &'static str,
+        reader: impl FnOnce(&mut Source<'_, '_>) -> Option<T> + 'static,
+    ) -> Self {
+        Self {
+            names,
+            reader: Box::new(|source| setter(reader(source))),
+            ..derived()
+        }
+    }
+
+    /// Lets a running agent take over a new value.
+    pub fn reloads(mut self) -> Self
+    where
+        T: Clone,
+    {
+        (self.reloads, self.reload) = (true, T::clone_from);
+        self
+    }
+
+    /// Shows the value under `name`, which may be a path such as `Telemetry.MetricsPrefix`.
+    pub fn shown(self, name: &'static str) -> Self
+    where
+        T: Serialize,
+    {
+        self.shown_as(name, |value| json!(value))
+    }
+
+    /// Shows under `name` what `present` makes of the value.
+    pub fn shown_as(mut self, name: &'static str, present: fn(&T) -> Json) -> Self {
+        self.show = Box::new(move |value, shown| {
+            *name.split('.').fold(shown, |object, key| &mut object[key]) = present(value);
+        });
+        self
+    }
+
+    /// Takes the key out of a configuration.
+    pub fn read(self, source: &mut Source<'_, '_>) -> Setter<T> {
+        let names = self.names.split_terminator('|');
+        source.reloaded.extend(names.filter(|_| self.reloads));
+        (self.reader)(source)
+    }
+
+    /// Describes this key, or the keys of this part.
+    #[cfg(any(test, feature = "test-support"))]
+    pub fn describe(self, doc: &[&str], value: &T) -> Vec<Description>
+    where
+        T: std::fmt::Debug,
+    {
+        if self.names.is_empty() {
+            return (self.describe_part)(value);
+        }
+        vec![Description {
+            names: self.names,
+            doc: doc.concat(),
+            value: format!("{value:?}"),
+            reloads: self.reloads,
+        }]
+    }
+}
+
+fn setter<T: 'static>(given: Option<T>) -> Setter<T> {
+    Box::new(|field| given.into_iter().for_each(|value| *field = value))
+}
+
+/// Declares a field that follows from other keys, so that it can be shown or reloaded.
+pub fn derived<T: 'static>() -> Key<T> {
+    Key {
+        names: "",
+        reloads: false,
+        reader: Box::new(|_| setter(None)),
+        reload: |_, _| {},
+        show: Box::new(|_, _| {}),
+        #[cfg(any(test, feature = "test-support"))]
+        describe_part: |_| Vec::new(),
+    }
+}
+
+/// Declares a field whose type has keys of its own.
+pub fn part<T: Keys>() -> Key<T> {
+    Key {
+        reader: Box::new(T::read),
+        reload: T::reload,
+        show: Box::new(T::show),
+        #[cfg(any(test, feature = "test-support"))]
+        describe_part: T::describe,
+        ..derived()
+    }
+}
+
+/// Declares a key whose type says which values it takes.
+pub fn key<T: FromField + 'static>(name: &'static str) -> Key<T> {
+    key_with(name, T::from_field)
+}
+
+/// Declares a key with a reader of its own. Where that gives `None`, the default stays.
+pub fn key_with<T: 'static>(name: &'static str, reader: fn(&mut Field<'_>) -> Option<T>) -> Key<T> {
+    Key::new(name, move |source| reader(&mut source.take(name)?))
+}
+
+/// Declares a key that takes a whole number within `range`.
+pub fn integer<T: TryFrom<i64> + DeserializeOwned + 'static>(
+    name: &'static str,
+    range: RangeInclusive<i64>,
+) -> Key<T> {
+    Key::new(name, move |source| source.take(name)?.integer(range))
+}
+
+/// Declares a key that takes a duration within `range`, which may end at [`Duration::MAX`].
+pub fn span(name: &'static str, range: RangeInclusive<Duration>) -> Key<Duration> {
+    Key::new(name, move |source| {
+        let mut field = source.take(name)?;
+        let span = field.get()?;
+        let [found, least, most] = [span, *range.start(), *range.end()].map(duration::format);
+        let allowed = match *range.end() {
+            _ if range.contains(&span) => return Some(span),
+            Duration::MAX => format!("at least {least}"),
+            _ => format!("from {least} to {most}"),
+        };
+        field.refuse(format!("duration of {found}, it must be {allowed}"))
+    })
+}
+
+/// Declares a limit on the connections of one client. As in Consul, 0 leaves only the limit of `all`.
+pub fn connections(name: &'static str, all: usize) -> Key<usize> {
+    Key::new(name, move |source| {
+        let count = source.take(name)?.integer(0..=1_000_000)?;
+        Some(if count == 0 { all } else { count })
+    })
+}
+
+/// Presents a value as its text.
+pub fn text(value: &impl Display) -> Json {
+    value.to_string().into()
+}
+
+/// Presents a duration as Go writes it.
+pub fn time(value: &Duration) -> Json {
+    duration::format(*value).into()
+}
+
+/// Presents an address as `tcp://10.0.0.1:8300`.
+pub fn url(address: &SocketAddr) -> Json {
+    format!("tcp://{address}").into()
+}
+
+/// The keys of a part that is off are validated all the same.
+impl<T: Keys> Keys for Option<T> {
+    fn read(source: &mut Source<'_, '_>) -> Setter<Self> {
+        let set = T::read(source);
+        Box::new(|part| part.as_mut().map_or((), set))
+    }
+
+    fn reload(&mut self, new: &Self) {
+        if let (Some(part), Some(new)) = (self, new) {
+            part.reload(new);
+        }
+    }
+
+    fn show(&self, shown: &mut Json) {
+        if let Some(part) = self {
+            part.show(shown);
+        }
+    }
+
+    #[cfg(any(test, feature = "test-support"))]
+    fn describe(&self) -> Vec<Description> {
+        self.iter().flat_map(T::describe).collect()
+    }
+}
+
+impl Fields<'_> {
+    /// Refuses Consul's keys for features that herald lacks, unless their values ask for nothing.
+    pub fn unsupported(&mut self, names: &[&'static str]) {
+        for name in names {
+            if let Some(field) = self.remove(name)
+                && !asks_for_nothing(name, &field.node.value)
+            {
+                field.refuse::<()>(UNSUPPORTED);
+            }
+        }
+    }
+}
+
+/// The complaint about a key whose feature herald lacks.
+pub const UNSUPPORTED: &str = "is not supported yet";
+
+/// Values that ask for what herald does anyway: versions of protocols, the one
+/// partition and namespace that there is.
+const AS_IT_IS: [(&str, &str); 8] = [
+    ("backend", "default"),
+    ("namespace", "default"),
+    ("partition", "default"),
+    ("protocol", "2"),
+    ("protocol", "3"),
+    ("raft_protocol", "3"),
+    ("tls_min_version", "TLSv1_2"),
+    ("tls_min_version", "tls12"),
+];
+
+/// Whether the value leaves the feature off, or asks for what herald does anyway.
+pub fn asks_for_nothing(key: &str, value: &Value) -> bool {
+    let key = key.to_ascii_lowercase();
+    let as_it_is = |value: &str| AS_IT_IS.contains(&(&*key, value));
+    let negative = key.starts_with("disable_");
+    match value {
+        Value::Null => true,
+        Value::Boolean(value) => *value == negative,
+        Value::Text(text) => text.is_empty() || text == "0s" || as_it_is(text),
+        Value::List(items) => items.is_empty(),
+        Value::Object(entries) => {
+            let nothing = |entry: &Entry| asks_for_nothing(&entry.key, &entry.node.value);
+            entries.iter().any(is_off) || entries.iter().all(nothing)
+        }
+        // A port of 0 or -1 is off.
+        Value::Number(number) => {
+            number.as_i64().is_some_and(|number| number <= 0) || as_it_is(&number.to_string())
+        }
+    }
+}
+
+/// Whether this member turns the whole feature off, whatever the others say.
+fn is_off(entry: &Entry) -> bool {
+    match &entry.node.value {
+        Value::Boolean(false) => entry.key.eq_ignore_ascii_case("enabled"),
+        Value::Text(mode) => entry.key.eq_ignore_ascii_case("mode") && mode == "disabled",
+        _ => false,
+    }
+}

@@ -1,0 +1,36 @@
+//! Reads typed values out of configuration files, request bodies and the journal of `local`.
+//!
+//! - `tree` holds a document with the place of each value; `json` parses into it.
+//! - `fields` takes values out of a tree, and notes each mistake as a [`Problem`].
+//! - `values` reads the common types.
+//! - `keys` lets each part declare its configuration keys on its own settings.
+//! - `shape` and `page` exist only in tests, where they help to generate the references in `docs/`.
+//!
+//! **Invariant**: [`read`] gives a value only if the document had no mistake.
+
+mod fields;
+pub mod json;
+pub mod keys;
+pub mod merge;
+mod problem;
+mod tree;
+mod values;
+
+pub use fields::{Dialect, Field, Fields, FromField, LIST_LENGTH_MAX, read};
+pub use keys::declare as keys;
+pub use problem::Problem;
+pub use problem::{cut, nearest, shown};
+pub use tree::{DEPTH_MAX, Entry, Node, Place, Value};
+pub use values::{
+    domain, from_field, headers, name_servers, parse_domain, parse_name_server, parse_tsig_secret,
+};
+
+#[cfg(any(test, feature = "test-support"))]
+pub use fields::snake_case;
+
+#[cfg(any(test, feature = "test-support"))]
+pub mod page;
+#[cfg(any(test, feature = "test-support"))]
+pub mod shape;
+#[cfg(test)]
+mod tests;

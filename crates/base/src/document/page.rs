@@ -1,0 +1,64 @@
+//! Compares the references in `docs/` with what the code generates, or writes them again.
+
+use std::path::{Path, PathBuf};
+use std::{env, fs};
+
+use itertools::Itertools as _;
+
+/// The environment variable that makes the tests write the references.
+const WRITE: &str = "HERALD_WRITE_DOCS";
+
+/// Fails unless the file `name` of `docs/` holds `text`.
+pub fn assert_file(name: &str, text: &str) {
+    if env::var_os(WRITE).is_some() {
+        fs::write(path(name), text).unwrap();
+    }
+    assert!(
+        fs::read_to_string(path(name)).is_ok_and(|found| found == text),
+        "docs/{name} is out of date; write it again with: {WRITE}=1 cargo test --lib reference"
+    );
+}
+
+/// Fails unless each generated part of a page is current, and gives the page.
+///
+/// A part stands between `<!-- generated: NAME -->` and `<!-- end -->`. People write the rest.
+pub fn assert_parts(name: &str, parts: &[(&str, String)]) -> String {
+    let mut page = fs::read_to_string(path(name)).unwrap();
+    for (part, text) in parts {
+        let mark = format!("<!-- generated: {part} -->\n");
+        let start = page.find(&mark).expect("the page marks the part") + mark.len();
+        let length = page[start..].find("<!-- end -->").expect("the part ends");
+        page.replace_range(start..start + length, &format!("\n{}\n\n", text.trim()));
+    }
+    assert_file(name, &page);
+    page
+}
+
+/// Writes a table in Markdown.
+pub fn table<const N: usize>(
+    heads: [&str; N],
+    rows: impl IntoIterator<Item = [String; N]>,
+) -> String {
+    let line = |cells: [String; N]| {
+        let cells = cells.map(|cell| cell.split_whitespace().join(" ").replace('|', "\\|"));
+        format!("| {} |\n", cells.join(" | "))
+    };
+    let head = [heads, ["---"; N]].map(|cells| cells.map(str::to_owned));
+    head.into_iter().chain(rows).map(line).collect()
+}
+
+/// Reads the Rust files directly in `folder`, a path from the root of the workspace.
+pub fn sources(folder: &str) -> Vec<String> {
+    let entries = fs::read_dir(root().join(folder)).unwrap();
+    let paths = entries.map(|entry| entry.unwrap().path()).sorted();
+    let files = paths.filter(|path| path.extension().is_some_and(|end| end == "rs"));
+    files.map(|it| fs::read_to_string(it).unwrap()).collect()
+}
+
+fn path(name: &str) -> PathBuf {
+    root().join("docs").join(name)
+}
+
+fn root() -> &'static Path {
+    Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))
+}

@@ -1,0 +1,235 @@
+//! Reads texts, numbers, durations and addresses out of a field.
+
+use std::borrow::Cow;
+use std::fmt::Display;
+use std::mem;
+use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use itertools::Itertools as _;
+use serde::de::DeserializeOwned;
+
+use herald_types::duration::{self, Span};
+use herald_types::{Address, Datacenter, Meta, Network, NodeId, NodeName};
+
+use super::fields::{Dialect, Field, FromField};
+use super::problem::cut;
+use super::tree::Value;
+
+/// Longest domain, in octets: leaves room for names below it (RFC 1035 §2.3.4).
+const DOMAIN_OCTETS_MAX: usize = 128;
+
+impl Field<'_> {
+    /// Reads a text with `parse`. A complaint about a file asks for `wanted`.
+    pub fn parse<T, E: Display>(
+        &mut self,
+        wanted: &str,
+        parse: impl FnOnce(&str) -> Result<T, E>,
+    ) -> Option<T> {
+        let text = self.text(wanted)?;
+        self.accept(parse(&text))
+    }
+
+    /// Gives `None` for the empty text, which then counts as a missing value.
+    pub fn filled(&mut self) -> Option<&mut Self> {
+        (!matches!(self.scalar(), Value::Text(text) if text.is_empty())).then_some(self)
+    }
+
+    /// Reads a whole number within `range`, which a `T` must be able to hold.
+    pub fn integer<T: TryFrom<i64> + DeserializeOwned>(
+        &mut self,
+        range: RangeInclusive<i64>,
+    ) -> Option<T> {
+        if self.dialect() == Dialect::Journal {
+            // An earlier release may have had a wider range.
+            return self.deserialize();
+        }
+        if let Value::Number(number) = self.scalar()
+            && let Some(number) = number.as_i64().filter(|number| range.contains(number))
+        {
+            return number.try_into().ok();
+        }
+        let range = format!("{} to {}", range.start(), range.end());
+        self.expected(
+            &format!("a whole number from {range}"),
+            &format!("an integer of {range}"),
+        )
+    }
+
+    /// Reads a value in the form that serde gives it.
+    pub fn deserialize<T: DeserializeOwned>(&self) -> Option<T> {
+        self.accept(serde_json::from_value(self.node.to_json()))
+    }
+
+    fn text(&mut self, wanted: &str) -> Option<String> {
+        let is_file = self.dialect() == Dialect::File;
+        match self.scalar() {
+            Value::Text(text) => Some(mem::take(text)),
+            Value::Null if !is_file => Some(String::new()),
+            _ => self.expected(wanted, "a string"),
+        }
+    }
+
+    /// Gives the value; of a list of one in a file its item, and of several such files the last.
+    fn scalar(&mut self) -> &mut Value {
+        while self.dialect() == Dialect::File
+            && let Value::List(items) = &mut self.node.value
+            && let [earlier @ .., last] = &mut items[..]
+            && (earlier.is_empty() || last.place.0.as_ref().is_some_and(|it| it.stood_alone))
+        {
+            self.node = mem::take(last);
+        }
+        &mut self.node.value
+    }
+}
+
+/// Reads a DNS domain, and gives it in lower case without a final dot.
+pub fn domain(field: &mut Field<'_>) -> Option<String> {
+    let text = field.text("a domain as a string")?;
+    parse_domain(&text).map_or_else(|reason| field.refuse(reason), Some)
+}
+
+/// Gives a DNS domain in lower case without a final dot, or the reason why the text is none.
+pub fn parse_domain(text: &str) -> Result<String, String> {
+    let bare = text.strip_suffix('.').unwrap_or(text);
+    let fits = |octet: u8| octet.is_ascii_alphanumeric() || b"-_".contains(&octet);
+    let is_label = |label: &str| (1..=63).contains(&label.len()) && label.bytes().all(fits);
+    match bare.len() {
+        ..=DOMAIN_OCTETS_MAX if bare.split('.').all(is_label) => Ok(bare.to_lowercase()),
+        ..=DOMAIN_OCTETS_MAX => Err(format!(
+            "domain {text:?} must consist of labels of 1 to 63 letters, digits, '-' and '_'"
+        )),
+        octets => Err(format!(
+            "domain has {octets} octets, at most {DOMAIN_OCTETS_MAX} are allowed"
+        )),
+    }
+}
+
+/// Reads a list of name servers, each once. The port is 53 where none is given.
+pub fn name_servers(field: &mut Field<'_>) -> Option<Vec<SocketAddr>> {
+    let wanted = "an IP address with an optional port as a string";
+    let all = field.list(|it| it.parse(wanted, |text| parse_name_server(text, 53)))?;
+    Some(all.into_iter().unique().collect())
+}
+
+/// Reads the IP address of a name server, with `port` unless the text has one.
+pub fn parse_name_server(text: &str, port: u16) -> Result<SocketAddr, &'static str> {
+    let bare = text.parse().map(|ip: IpAddr| SocketAddr::new(ip, port));
+    match bare.or_else(|_| text.parse()) {
+        Err(_) => {
+            Err("a name server needs an IP address, as in 10.0.0.1, 10.0.0.1:53 or [fd00::1]:53")
+        }
+        Ok(server) if server.ip().is_unspecified() || server.port() == 0 => {
+            Err("nothing can be sent to a wildcard address or to port 0")
+        }
+        Ok(_) if text.contains('%') => Err("give an address that needs no interface"),
+        Ok(server) => Ok(server),
+    }
+}
+
+/// Decodes the secret of a TSIG key. The reason why the text is none does not show the text.
+pub fn parse_tsig_secret(text: &str) -> Result<Vec<u8>, String> {
+    /// Half the output of SHA-256.
+    const OCTETS_MIN: usize = 16;
+    let secret = data_encoding::BASE64.decode(text.as_bytes());
+    let secret = secret.map_err(|_| "the secret is not base64")?;
+    match secret.len() {
+        OCTETS_MIN.. => Ok(secret),
+        octets => Err(format!(
+            "the secret has {octets} octets, at least {OCTETS_MIN} are needed"
+        )),
+    }
+}
+
+/// Reads the headers of an HTTP check. A complaint shows no text of theirs: they hold secrets.
+pub fn headers<T: FromField>(field: &mut Field<'_>) -> Option<Vec<(String, Vec<T>)>> {
+    field.map(|values| match values.node.value {
+        Value::List(_) | Value::Null => values.get(),
+        _ => values.refuse("expected a list of strings"),
+    })
+}
+
+/// Implements [`FromField`] for each type by the expression beside it.
+#[macro_export]
+macro_rules! from_field {
+    ($($kind:ty => |$field:ident| $read:expr,)*) => {$(
+        impl $crate::document::FromField for $kind {
+            fn from_field($field: &mut $crate::document::Field<'_>) -> Option<Self> {
+                $read
+            }
+        }
+    )*};
+}
+pub use from_field;
+
+from_field! {
+    String => |field| field.text("a string"),
+    Cow<'_, str> => |field| field.get::<String>().map(Self::Owned),
+    PathBuf => |field| field.filled()?.get::<String>().map(Self::from),
+    u16 => |field| field.integer(0..=Self::MAX.into()),
+    i64 => |field| field.integer(Self::MIN..=Self::MAX),
+    u64 => |field| match field.scalar() {
+        Value::Number(number) if number.is_u64() => number.as_u64(),
+        _ => field.expected("a whole number of at least 0", "an integer of at least 0"),
+    },
+    f64 => |field| match field.scalar() {
+        Value::Number(number) => number.as_f64(),
+        _ => field.expected("a number", "a number"),
+    },
+    bool => |field| match field.scalar() {
+        Value::Boolean(value) => Some(*value),
+        _ => field.expected("a boolean", "true or false"),
+    },
+    Address => |field| match field.dialect() {
+        // An earlier release may have accepted what this one refuses.
+        Dialect::Journal => Some(Self::from_text(&field.get::<String>()?)),
+        _ => field.parse("an IP address or host name as a string", str::parse),
+    },
+    NodeName => |field| field.filled()?.parse("a node name as a string", str::parse),
+    NodeId => |field| field.filled()?.parse("a UUID as a string", str::parse),
+    Datacenter => |field| field.filled()?.parse("a datacenter name as a string", str::parse),
+    Meta => |field| {
+        let pairs = field.map(String::from_field)?;
+        field.accept(Self::validated(pairs))
+    },
+    // A bare address is refused: it may be a slip that shuts all others out.
+    Network => |field| field.parse("a network such as \"10.0.0.0/8\"", |text| {
+        let network = text.parse().map(Self::truncated);
+        network.map_err(|_| format!("{text:?} is not a network such as \"10.0.0.0/8\""))
+    }),
+}
+
+/// A duration as Go writes it; in a body also a number of nanoseconds.
+impl FromField for Duration {
+    fn from_field(field: &mut Field<'_>) -> Option<Self> {
+        const IN_BODY: &str = "a duration like \"10s\" or an integer of nanoseconds of at least 0";
+        let is_file = field.dialect() == Dialect::File;
+        let text = match (field.dialect(), field.scalar()) {
+            (Dialect::Journal, _) => return field.deserialize(),
+            (_, Value::Text(text)) => mem::take(text),
+            (_, Value::Number(number)) if !is_file && number.as_i64() >= Some(0) => {
+                return number.as_u64().map(Self::from_nanos);
+            }
+            _ => return field.expected("a duration such as \"10s\"", IN_BODY),
+        };
+        match field.accept(duration::parse(&text))? {
+            Span::Forward(span) => Some(span),
+            Span::Backward(_) if is_file => field.refuse(format!("duration {text:?} is negative")),
+            Span::Backward(_) => field.refuse(format!("duration {} is below zero", cut(&text))),
+        }
+    }
+}
+
+impl<T: FromField> FromField for Option<T> {
+    fn from_field(field: &mut Field<'_>) -> Option<Self> {
+        field.get().map(Some)
+    }
+}
+
+impl<T: FromField> FromField for Vec<T> {
+    fn from_field(field: &mut Field<'_>) -> Option<Self> {
+        field.list(T::from_field)
+    }
+}

@@ -1,0 +1,99 @@
+//! Keeps the log short where others decide how often something happens.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::clock;
+
+/// Time between two lines about one name.
+pub const INTERVAL: Duration = Duration::from_secs(60);
+
+/// Names that are kept in mind; beyond them nothing new is told.
+const NAMES_MAX: usize = 1_024;
+
+/// Allows one log line a minute for each name.
+pub type OncePerMinute = OncePer<{ INTERVAL.as_secs() }>;
+
+/// Allows one log line an hour for each name.
+pub type OncePerHour = OncePer<3_600>;
+
+/// Allows one log line in `SECONDS` for each name.
+#[derive(Debug, Default)]
+pub struct OncePer<const SECONDS: u64> {
+    told: HashMap<String, Duration>,
+}
+
+impl<const SECONDS: u64> OncePer<SECONDS> {
+    const INTERVAL: Duration = Duration::from_secs(SECONDS);
+
+    /// Whether a line about `name` is due at `now`, counted from any fixed point.
+    pub fn tells(&mut self, now: Duration, name: &str) -> bool {
+        if let Some(told) = self.told.get_mut(name) {
+            let due = now.saturating_sub(*told) >= Self::INTERVAL;
+            if due {
+                *told = now;
+            }
+            return due;
+        }
+        if self.told.len() >= NAMES_MAX {
+            self.told
+                .retain(|_, told| now.saturating_sub(*told) < Self::INTERVAL);
+        }
+        let room = self.told.len() < NAMES_MAX;
+        if room {
+            self.told.insert(name.to_owned(), now);
+        }
+        room
+    }
+}
+
+/// Allows one log line a minute for each client address, from any thread.
+#[derive(Debug, smart_default::SmartDefault)]
+pub struct OncePerAddress {
+    #[default(clock::now())]
+    start: Instant,
+    logged: Mutex<OncePerMinute>,
+}
+
+impl OncePerAddress {
+    /// Whether a line about `address` is due.
+    pub fn is_due(&self, address: IpAddr) -> bool {
+        let now = clock::now().saturating_duration_since(self.start);
+        let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
+        logged.tells(now, &address.to_canonical().to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    #[test]
+    fn each_name_is_told_once_a_minute() {
+        let mut once = OncePerMinute::default();
+        assert!(once.tells(at(0), "a"));
+        assert!(!once.tells(at(59), "a"));
+        assert!(once.tells(at(59), "b"));
+        assert!(once.tells(at(60), "a"));
+    }
+
+    #[test]
+    fn invented_names_fill_neither_log_nor_memory() {
+        let mut once = OncePerMinute::default();
+        let told = |once: &mut OncePerMinute, now| {
+            let names = 0..2_000;
+            names.filter(|n| once.tells(now, &format!("n{n}"))).count()
+        };
+        assert_eq!(told(&mut once, at(0)), NAMES_MAX);
+        assert_eq!(once.told.len(), NAMES_MAX);
+        assert_eq!(told(&mut once, at(59)), 0);
+    }
+}

@@ -1,0 +1,86 @@
+//! Declares the counters and gauges of a part in one table.
+
+use std::ops::Deref;
+
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+
+/// Declares a struct of metrics, and a `new(&Metrics)` that registers them in this order.
+///
+/// A row is `field: Type = "name", "help";`. Label names in brackets behind the type make the field
+/// a [`Labelled`]. A type without a default takes its first value behind the help text.
+#[macro_export]
+macro_rules! figures {
+    ($(#[$doc:meta])* $vis:vis struct $set:ident {$(
+        $field_vis:vis $field:ident: $kind:ty $([$($label:ident),+])?
+            = $name:literal, $help:literal $(, $first:expr)?;
+    )*}) => {
+        $(#[$doc])*
+        #[derive(Clone, Debug)]
+        $vis struct $set {
+            $(#[doc = $help] $field_vis $field: figures!(@type $kind $($(, $label)+)?),)*
+        }
+
+        impl $set {
+            /// Registers the metrics. Clones count together.
+            $vis fn new(metrics: &$crate::metrics::Metrics) -> Self {
+                Self {$($field: {
+                    let metric = metrics.register($name, $help, figures!(@first $($first)?));
+                    $(let metric = $crate::metrics::Labelled::new(&[$(stringify!($label)),+], metric);)?
+                    metric
+                },)*}
+            }
+        }
+    };
+    (@type $kind:ty) => { $kind };
+    (@type $kind:ty $(, $label:ident)+) => {
+        $crate::metrics::Labelled<$kind, { [$(stringify!($label)),+].len() }>
+    };
+    (@first) => { Default::default() };
+    (@first $first:expr) => { $first };
+}
+pub use figures;
+
+/// The name or the value of a label.
+type Word = &'static str;
+
+/// Metrics of one name that differ by the values of `N` labels.
+#[derive(Clone, Debug)]
+pub struct Labelled<M, const N: usize> {
+    names: &'static [Word; N],
+    family: Family<[(Word, Word); N], M>,
+}
+
+impl<M, const N: usize> Labelled<M, N> {
+    pub fn new(names: &'static [Word; N], family: Family<[(Word, Word); N], M>) -> Self {
+        Self { names, family }
+    }
+
+    /// Finds or creates the metric with these label values. The result holds the family's lock.
+    pub fn with(&self, values: [Word; N]) -> impl Deref<Target = M> {
+        let labels = std::array::from_fn(|place| (self.names[place], values[place]));
+        self.family.get_or_create(&labels)
+    }
+}
+
+/// Sets a gauge to a count, or to the greatest value that it can show.
+pub fn set_count(gauge: &Gauge, count: impl TryInto<i64>) {
+    gauge.set(count.try_into().unwrap_or(i64::MAX));
+}
+
+/// Keeps a gauge raised by one until it is dropped.
+#[derive(Debug)]
+pub struct GaugeGuard(Gauge);
+
+impl GaugeGuard {
+    pub fn new(gauge: &Gauge) -> Self {
+        gauge.inc();
+        Self(gauge.clone())
+    }
+}
+
+impl Drop for GaugeGuard {
+    fn drop(&mut self) {
+        self.0.dec();
+    }
+}

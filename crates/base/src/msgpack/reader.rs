@@ -1,0 +1,355 @@
+//! Reads values one after the other from octets.
+
+/// Nesting that is skipped at most; deeper input is refused.
+pub(super) const DEPTH_MAX: usize = 16;
+
+/// The octets are not what they should be; nothing is known about what follows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ReadError {
+    /// The input ends inside a value, or announces more than is there.
+    #[error("the input ends inside a value")]
+    Truncated,
+    /// A value of another type was expected.
+    #[error("octet {marker:#04x} does not begin {expected}")]
+    Type {
+        /// First octet of the value.
+        marker: u8,
+        /// What should have been there.
+        expected: &'static str,
+    },
+    /// The number is negative or does not fit.
+    #[error("number out of range")]
+    Range,
+    /// The text is not UTF-8.
+    #[error("text is not UTF-8")]
+    Text,
+    /// Arrays and maps are nested too deeply.
+    #[error("values are nested deeper than {DEPTH_MAX}")]
+    Depth,
+    /// The value is longer than what is allowed for it.
+    #[error("value is longer than {octets_max} octets")]
+    Limit {
+        /// What is allowed.
+        octets_max: usize,
+    },
+}
+
+/// Reads a map, in any order of keys, into one new variable for each row. Errors leave with `?`.
+///
+/// A missing key leaves the default. Unknown keys are skipped, so that fields of later releases do
+/// no harm; with `..part` at the end they are offered to `part.read` first.
+#[macro_export]
+macro_rules! read_map {
+    ($reader:ident {
+        $($key:literal => $name:ident $(: $kind:ty)? = $value:expr,)* $(..$part:ident)?
+    }) => {
+        $(let mut $name $(: $kind)? = Default::default();)*
+        for _ in 0..$reader.map()? {
+            match $reader.octets()? {
+                $($key => $name = $value,)*
+                $(key if $part.read(key, $reader)? => {})?
+                _ => $reader.skip()?,
+            }
+        }
+    };
+}
+pub use read_map;
+
+/// Reads from a slice; what is read is borrowed from it.
+#[derive(Clone, Debug)]
+pub struct Reader<'a> {
+    rest: &'a [u8],
+    /// Entries that decoders may still make of this input; `None` leaves them their own limits.
+    pub allowance: Option<usize>,
+}
+
+impl<'a> Reader<'a> {
+    /// Reads `octets` from the start.
+    pub fn new(octets: &'a [u8]) -> Self {
+        Self {
+            rest: octets,
+            allowance: None,
+        }
+    }
+
+    /// What has not been read yet.
+    pub fn rest(&self) -> &'a [u8] {
+        self.rest
+    }
+
+    /// Takes `count` octets as they are.
+    ///
+    /// # Errors
+    /// There are fewer.
+    pub fn take(&mut self, count: usize) -> Result<&'a [u8], ReadError> {
+        let (taken, rest) = self
+            .rest
+            .split_at_checked(count)
+            .ok_or(ReadError::Truncated)?;
+        self.rest = rest;
+        Ok(taken)
+    }
+
+    /// Number of the pairs that follow; nil is an empty map.
+    ///
+    /// # Errors
+    /// The value is no map, or the input cannot hold that many pairs.
+    pub fn map(&mut self) -> Result<usize, ReadError> {
+        let count = match self.octet()? {
+            0xc0 => 0,
+            marker @ 0x80..=0x8f => usize::from(marker & 0x0f),
+            0xde => self.length::<2>()?,
+            0xdf => self.length::<4>()?,
+            marker => return Err(unexpected(marker, "a map")),
+        };
+        self.bounded(count, 2)
+    }
+
+    /// Number of the values that follow; nil is an empty array.
+    ///
+    /// # Errors
+    /// The value is no array, or the input cannot hold that many values.
+    pub fn array(&mut self) -> Result<usize, ReadError> {
+        let count = match self.octet()? {
+            0xc0 => 0,
+            marker @ 0x90..=0x9f => usize::from(marker & 0x0f),
+            0xdc => self.length::<2>()?,
+            0xdd => self.length::<4>()?,
+            marker => return Err(unexpected(marker, "an array")),
+        };
+        self.bounded(count, 1)
+    }
+
+    /// Reads an array, each value with `read`. The announced number reserves no memory.
+    ///
+    /// # Errors
+    /// As [`Reader::array`], or the first error of `read`.
+    pub fn list<T, E: From<ReadError>>(
+        &mut self,
+        mut read: impl FnMut(&mut Self) -> Result<T, E>,
+    ) -> Result<Vec<T>, E> {
+        (0..self.array()?).map(|_| read(self)).collect()
+    }
+
+    /// Text or octets of either dialect; nil is empty.
+    ///
+    /// # Errors
+    /// The value is neither, or is cut.
+    pub fn octets(&mut self) -> Result<&'a [u8], ReadError> {
+        let count = match self.octet()? {
+            0xc0 => 0,
+            marker @ 0xa0..=0xbf => usize::from(marker & 0x1f),
+            0xd9 | 0xc4 => self.length::<1>()?,
+            0xda | 0xc5 => self.length::<2>()?,
+            0xdb | 0xc6 => self.length::<4>()?,
+            marker => return Err(unexpected(marker, "text or octets")),
+        };
+        self.take(count)
+    }
+
+    /// Text of either dialect; nil is empty.
+    ///
+    /// # Errors
+    /// As [`Reader::octets`], or it is not UTF-8.
+    pub fn text(&mut self) -> Result<&'a str, ReadError> {
+        std::str::from_utf8(self.octets()?).map_err(|_| ReadError::Text)
+    }
+
+    /// A whole number of any width and signedness that fits; nil is 0.
+    ///
+    /// # Errors
+    /// The value is no whole number, is negative, or does not fit `T`.
+    pub fn unsigned<T: TryFrom<u64>>(&mut self) -> Result<T, ReadError> {
+        let number = u64::try_from(self.integer()?).map_err(|_| ReadError::Range)?;
+        T::try_from(number).map_err(|_| ReadError::Range)
+    }
+
+    /// A whole number that may be negative; nil is 0.
+    ///
+    /// # Errors
+    /// The value is no whole number or does not fit `T`.
+    pub fn signed<T: TryFrom<i64>>(&mut self) -> Result<T, ReadError> {
+        let number = i64::try_from(self.integer()?).map_err(|_| ReadError::Range)?;
+        T::try_from(number).map_err(|_| ReadError::Range)
+    }
+
+    /// A truth value, also as 0 or 1; nil is `false`.
+    ///
+    /// # Errors
+    /// The value is none.
+    pub fn boolean(&mut self) -> Result<bool, ReadError> {
+        match self.octet()? {
+            0xc0 | 0xc2 | 0x00 => Ok(false),
+            0xc3 | 0x01 => Ok(true),
+            marker => Err(unexpected(marker, "a truth value")),
+        }
+    }
+
+    /// A number with a fraction, or a whole one; nil is 0.
+    ///
+    /// # Errors
+    /// The value is no number.
+    pub fn float(&mut self) -> Result<f64, ReadError> {
+        match self.peek()? {
+            0xca => {
+                self.octet()?;
+                Ok(f32::from_be_bytes(self.array_of()?).into())
+            }
+            0xcb => {
+                self.octet()?;
+                Ok(f64::from_be_bytes(self.array_of()?))
+            }
+            #[expect(
+                clippy::cast_precision_loss,
+                reason = "whole numbers stand where small ones are expected"
+            )]
+            _ => Ok(self.integer()? as f64),
+        }
+    }
+
+    /// Whether nil comes next; it is taken if so.
+    pub fn nil(&mut self) -> bool {
+        match self.rest.split_first() {
+            Some((0xc0, rest)) => {
+                self.rest = rest;
+                true
+            }
+            _ => false,
+        }
+    }
+
+    /// Leaves out the next value, whatever it is.
+    ///
+    /// # Errors
+    /// It is cut or nested too deeply.
+    pub fn skip(&mut self) -> Result<(), ReadError> {
+        self.skip_below(DEPTH_MAX)
+    }
+
+    /// The next value as it is written.
+    ///
+    /// # Errors
+    /// As [`Reader::skip`].
+    pub fn raw(&mut self) -> Result<&'a [u8], ReadError> {
+        let mut behind = self.clone();
+        behind.skip()?;
+        self.take(self.rest.len() - behind.rest.len())
+    }
+
+    fn skip_below(&mut self, depth: usize) -> Result<(), ReadError> {
+        let values = match self.peek()? {
+            0x80..=0x8f | 0xde | 0xdf => self.map()?.saturating_mul(2),
+            0x90..=0x9f | 0xdc | 0xdd => self.array()?,
+            0xa0..=0xbf | 0xd9..=0xdb | 0xc4..=0xc6 => return self.octets().map(drop),
+            _ => {
+                let (octets, _) = measure(self.rest)?.ok_or(ReadError::Truncated)?;
+                return self.take(octets).map(drop);
+            }
+        };
+        if values == 0 {
+            return Ok(());
+        }
+        let depth = depth.checked_sub(1).ok_or(ReadError::Depth)?;
+        for _ in 0..values {
+            self.skip_below(depth)?;
+        }
+        Ok(())
+    }
+
+    fn integer(&mut self) -> Result<i128, ReadError> {
+        Ok(match self.octet()? {
+            0xc0 => 0,
+            marker @ 0x00..=0x7f => marker.into(),
+            marker @ 0xe0..=0xff => i128::from(marker) - 0x100,
+            0xcc => u8::from_be_bytes(self.array_of()?).into(),
+            0xcd => u16::from_be_bytes(self.array_of()?).into(),
+            0xce => u32::from_be_bytes(self.array_of()?).into(),
+            0xcf => u64::from_be_bytes(self.array_of()?).into(),
+            0xd0 => i8::from_be_bytes(self.array_of()?).into(),
+            0xd1 => i16::from_be_bytes(self.array_of()?).into(),
+            0xd2 => i32::from_be_bytes(self.array_of()?).into(),
+            0xd3 => i64::from_be_bytes(self.array_of()?).into(),
+            marker => return Err(unexpected(marker, "a whole number")),
+        })
+    }
+
+    fn peek(&self) -> Result<u8, ReadError> {
+        self.rest.first().copied().ok_or(ReadError::Truncated)
+    }
+
+    fn octet(&mut self) -> Result<u8, ReadError> {
+        let (octet, rest) = self.rest.split_first().ok_or(ReadError::Truncated)?;
+        self.rest = rest;
+        Ok(*octet)
+    }
+
+    fn array_of<const N: usize>(&mut self) -> Result<[u8; N], ReadError> {
+        let (taken, rest) = self
+            .rest
+            .split_first_chunk::<N>()
+            .ok_or(ReadError::Truncated)?;
+        self.rest = rest;
+        Ok(*taken)
+    }
+
+    fn length<const N: usize>(&mut self) -> Result<usize, ReadError> {
+        let octets = self.array_of::<N>()?;
+        Ok(octets
+            .iter()
+            .fold(0, |length, octet| length << 8 | usize::from(*octet)))
+    }
+
+    /// Each value takes an octet at least, so a count beyond the input is a lie.
+    fn bounded(&self, count: usize, octets_each: usize) -> Result<usize, ReadError> {
+        if count > self.rest.len() / octets_each {
+            return Err(ReadError::Truncated);
+        }
+        Ok(count)
+    }
+}
+
+fn unexpected(marker: u8, expected: &'static str) -> ReadError {
+    ReadError::Type { marker, expected }
+}
+
+/// Octets of the value without the values in it, and their number; `None` if the input ends before
+/// that is known.
+pub(super) fn measure(value: &[u8]) -> Result<Option<(usize, usize)>, ReadError> {
+    let Some((&marker, rest)) = value.split_first() else {
+        return Ok(None);
+    };
+    let fixed = |octets| Ok(Some((octets, 0)));
+    let (width, extra) = match marker {
+        0x00..=0x7f | 0xc0 | 0xc2 | 0xc3 | 0xe0..=0xff => return fixed(1),
+        0x80..=0x8f => return Ok(Some((1, 2 * usize::from(marker & 0x0f)))),
+        0x90..=0x9f => return Ok(Some((1, usize::from(marker & 0x0f)))),
+        0xa0..=0xbf => return fixed(1 + usize::from(marker & 0x1f)),
+        0xcc | 0xd0 => return fixed(2),
+        0xcd | 0xd1 | 0xd4 => return fixed(3),
+        0xd5 => return fixed(4),
+        0xca | 0xce | 0xd2 => return fixed(5),
+        0xd6 => return fixed(6),
+        0xcb | 0xcf | 0xd3 => return fixed(9),
+        0xd7 => return fixed(10),
+        0xd8 => return fixed(18),
+        0xc4 | 0xd9 => (1, 0),
+        0xc5 | 0xda | 0xdc | 0xde => (2, 0),
+        0xc6 | 0xdb | 0xdd | 0xdf => (4, 0),
+        // An extension has an octet for its type.
+        0xc7 => (1, 1),
+        0xc8 => (2, 1),
+        0xc9 => (4, 1),
+        0xc1 => return Err(unexpected(marker, "a value")),
+    };
+    let Some(length) = rest.get(..width) else {
+        return Ok(None);
+    };
+    let count = length
+        .iter()
+        .fold(0, |count: usize, octet| count << 8 | usize::from(*octet));
+    Ok(Some(match marker {
+        0xdc | 0xdd => (1 + width, count),
+        0xde | 0xdf => (1 + width, count.saturating_mul(2)),
+        _ => (count.saturating_add(1 + width + extra), 0),
+    }))
+}

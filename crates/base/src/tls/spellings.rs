@@ -1,0 +1,63 @@
+//! Consul has two spellings for each key of TLS: at the top of a file, and in the sections of `tls`.
+//!
+//! Both may be there, as in files for agents of several releases, if they say the same.
+
+use std::path::PathBuf;
+
+use crate::document::keys::Key;
+use crate::document::{Fields, FromField, Node};
+
+/// The sections of `tls` that steer the agent RPC; the first one wins.
+const SECTIONS: [&str; 2] = ["tls.internal_rpc", "tls.defaults"];
+
+/// Declares a key in both spellings.
+pub(super) fn setting<T: FromField + PartialEq + 'static>(name: &'static str) -> Key<T> {
+    Key::new(name, move |source| {
+        let top = source.fields.get(name);
+        from_sections(source.fields, name, top)
+    })
+}
+
+/// Declares `verify_incoming`, which either of two keys at the top asks for.
+pub(super) fn verify_incoming() -> Key<bool> {
+    Key::new("verify_incoming|verify_incoming_rpc", |source| {
+        let rpc_only: Option<bool> = source.fields.get("verify_incoming_rpc");
+        let top = rpc_only.max(source.fields.get("verify_incoming"));
+        from_sections(source.fields, "verify_incoming", top)
+    })
+}
+
+fn from_sections<T: FromField + PartialEq>(
+    fields: &mut Fields<'_>,
+    name: &'static str,
+    top: Option<T>,
+) -> Option<T> {
+    let mut found = None;
+    for section in SECTIONS {
+        if let Some(mut field) = fields.section(section).take(name)
+            && let Some(value) = field.get()
+            && found.is_none()
+        {
+            if top.as_ref().is_some_and(|top| *top != value) {
+                let conflict = format!("is not what {name} says, which is another spelling of it");
+                field.refuse::<()>(conflict);
+            }
+            found = Some(value);
+        }
+    }
+    found.or(top)
+}
+
+/// Gives the key by which a configuration sets `name`.
+pub fn spelling(tree: &Node, name: &str) -> String {
+    let keys = SECTIONS.map(|section| format!("{section}.{name}"));
+    let mut keys = keys.into_iter().chain([format!("{name}_rpc")]);
+    let written = keys.find(|key| tree.find(key).is_some());
+    written.unwrap_or_else(|| name.to_owned())
+}
+
+/// Presents a missing path as the empty text.
+#[expect(clippy::ref_option, reason = "a presenter takes its field")]
+pub(super) fn path(path: &Option<PathBuf>) -> serde_json::Value {
+    path.clone().unwrap_or_default().to_string_lossy().into()
+}

@@ -1,0 +1,115 @@
+//! Decides which certificates a TLS client accepts.
+
+use std::sync::Arc;
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor};
+use rustls::crypto::{WebPkiSupportedAlgorithms, ring};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+
+use super::credentials::Identity;
+use super::error::TlsError;
+
+/// The certificates that a client accepts. The server must always hold the certificate's key.
+pub enum Trust {
+    /// Those of these authorities that name the server.
+    Named(Arc<RootCertStore>),
+    /// Those of these authorities. A cluster's certificates often name none of its addresses.
+    AnyName(Arc<RootCertStore>),
+    /// All: the connection is encrypted, but the server is unknown (`tls_skip_verify`).
+    AnyCertificate,
+}
+
+impl Trust {
+    /// Configures a client that presents `identity`, if there is one.
+    pub fn client(self, identity: Option<Identity<'_>>) -> Result<ClientConfig, TlsError> {
+        let provider = Arc::new(ring::default_provider());
+        let algorithms = provider.signature_verification_algorithms;
+        let nameless = |authorities| {
+            Arc::new(NamelessVerifier {
+                authorities,
+                algorithms,
+            })
+        };
+        let verifier: Arc<dyn ServerCertVerifier> = match self {
+            Self::Named(roots) => {
+                WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(&provider)).build()?
+            }
+            Self::AnyName(roots) => nameless(Some(roots)),
+            Self::AnyCertificate => nameless(None),
+        };
+        let builder = ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .map_err(TlsError::Versions)?
+            .dangerous()
+            .with_custom_certificate_verifier(verifier);
+        let Some(identity) = identity else {
+            return Ok(builder.with_no_client_auth());
+        };
+        Ok(identity.present(|chain, key| builder.with_client_auth_cert(chain, key))?)
+    }
+}
+
+/// Reads the authorities that the system trusts; `SSL_CERT_FILE` and `SSL_CERT_DIR` name others.
+pub fn system_authorities() -> Result<RootCertStore, TlsError> {
+    let found = rustls_native_certs::load_native_certs();
+    let mut store = RootCertStore::empty();
+    // Some systems carry authorities that rustls cannot read; the others count.
+    store.add_parsable_certificates(found.certs);
+    if store.is_empty() {
+        let reasons: Vec<_> = found.errors.iter().map(ToString::to_string).collect();
+        return Err(TlsError::NoAuthorities(reasons.join(", ")));
+    }
+    Ok(store)
+}
+
+/// Verifies signatures, and with `authorities` the chain and its dates, but never the name.
+#[derive(Debug)]
+struct NamelessVerifier {
+    authorities: Option<Arc<RootCertStore>>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for NamelessVerifier {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        _name: &ServerName<'_>,
+        _stapled: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        if let Some(roots) = &self.authorities {
+            let (parsed, all) = (
+                ParsedCertificate::try_from(certificate)?,
+                self.algorithms.all,
+            );
+            verify_server_cert_signed_by_trust_anchor(&parsed, roots, chain, now, all)?;
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        rustls::crypto::verify_tls12_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        rustls::crypto::verify_tls13_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}

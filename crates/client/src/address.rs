@@ -1,0 +1,170 @@
+//! Addresses of peers, and of an agent's HTTP interface as operators write it: `host:port`,
+//! `http://…`, `https://…` or `unix://…`.
+
+use std::fmt;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::PathBuf;
+use std::str::FromStr;
+
+use tokio::net::UdpSocket;
+
+/// Port of `http://host` without one (RFC 9110 §4.2.1).
+const HTTP_PORT: u16 = 80;
+/// Port of `https://host` without one (RFC 9110 §4.2.2).
+const HTTPS_PORT: u16 = 443;
+
+/// Host and port of a peer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Target {
+    /// Host name or IP address; IPv6 without brackets.
+    pub host: String,
+    pub port: u16,
+}
+
+impl Target {
+    /// `host` may stand in brackets, as an IPv6 address in a URL does.
+    pub fn new(host: &str, port: u16) -> Self {
+        let bare = host.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
+        let host = bare.unwrap_or(host).to_owned();
+        Self { host, port }
+    }
+}
+
+impl fmt::Display for Target {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.host.contains(':') {
+            write!(formatter, "[{}]:{}", self.host, self.port)
+        } else {
+            write!(formatter, "{}:{}", self.host, self.port)
+        }
+    }
+}
+
+/// An agent's HTTP interface, shown as `host:port` or as the path of the socket.
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+pub enum HttpAddress {
+    /// HTTP over TCP.
+    Plain(Target),
+    /// HTTP over TLS.
+    Secure(Target),
+    /// HTTP over a Unix socket.
+    #[display("{}", _0.display())]
+    Socket(PathBuf),
+}
+
+/// Why a text is no address of an HTTP interface. Nothing was sent.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "address {0:?} is not of the form host:port, http://host:port, https://host:port or unix:///path"
+)]
+pub struct HttpAddressError(String);
+
+impl HttpAddress {
+    /// Asks for TLS. A Unix socket stays plain: its traffic does not leave the machine.
+    #[must_use]
+    pub fn over_tls(self) -> Self {
+        match self {
+            Self::Plain(target) => Self::Secure(target),
+            other => other,
+        }
+    }
+
+    /// Whether it is spoken to over TLS.
+    pub fn is_secure(&self) -> bool {
+        matches!(self, Self::Secure(_))
+    }
+
+    /// The kind of network in the words that operators know: `tcp` or `unix`.
+    pub(super) fn network(&self) -> &'static str {
+        match self {
+            Self::Plain(_) | Self::Secure(_) => "tcp",
+            Self::Socket(_) => "unix",
+        }
+    }
+
+    /// URL of `path` here, for messages.
+    pub(super) fn url(&self, path: &str) -> String {
+        match self {
+            Self::Plain(_) => format!("http://{self}{path}"),
+            Self::Secure(_) => format!("https://{self}{path}"),
+            Self::Socket(_) => format!("unix://{self}{path}"),
+        }
+    }
+}
+
+impl FromStr for HttpAddress {
+    type Err = HttpAddressError;
+
+    fn from_str(text: &str) -> Result<Self, HttpAddressError> {
+        let invalid = || HttpAddressError(text.to_owned());
+        match text.strip_prefix("unix://") {
+            Some("") => return Err(invalid()),
+            Some(path) => return Ok(Self::Socket(path.into())),
+            None => {}
+        }
+        let (bare, secure) = match text.strip_prefix("https://") {
+            Some(bare) => (bare, true),
+            None => (text.strip_prefix("http://").unwrap_or(text), false),
+        };
+        let bare = bare.strip_suffix('/').unwrap_or(bare);
+        let (host, port) = match bare.rsplit_once(':') {
+            Some((host, port)) if !host.contains(':') || host.ends_with(']') => {
+                (host, port.parse().map_err(|_| invalid())?)
+            }
+            _ if secure => (bare, HTTPS_PORT),
+            _ => (bare, HTTP_PORT),
+        };
+        let target = Target::new(host, port);
+        let allowed = |letter: char| letter.is_ascii_alphanumeric() || ".:-_%".contains(letter);
+        if target.host.is_empty() || !target.host.chars().all(allowed) {
+            return Err(invalid());
+        }
+        let address = Self::Plain(target);
+        Ok(if secure { address.over_tls() } else { address })
+    }
+}
+
+/// Opens a UDP socket that is connected to `peer`: it receives only the peer's datagrams, and the
+/// refusals of the peer's system.
+pub async fn connect_udp(peer: SocketAddr) -> std::io::Result<UdpSocket> {
+    let socket = match peer {
+        SocketAddr::V4(_) => UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?,
+        SocketAddr::V6(_) => UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).await?,
+    };
+    socket.connect(peer).await?;
+    Ok(socket)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_are_read_with_and_without_scheme() {
+        for (text, url) in [
+            ("127.0.0.1:8500", "http://127.0.0.1:8500/x"),
+            ("http://consul.local:80/", "http://consul.local:80/x"),
+            ("http://host", "http://host:80/x"),
+            ("[::1]:8500", "http://[::1]:8500/x"),
+            ("https://host", "https://host:443/x"),
+            ("https://[::1]:8501/", "https://[::1]:8501/x"),
+            ("unix:///run/herald.sock", "unix:///run/herald.sock/x"),
+        ] {
+            assert_eq!(text.parse::<HttpAddress>().unwrap().url("/x"), url);
+        }
+        for text in ["", ":8500", "host:port", "a/b:1", "host:70000", "unix://"] {
+            let refused = text.parse::<HttpAddress>().unwrap_err().to_string();
+            assert!(
+                refused.starts_with(&format!("address {text:?} is not")),
+                "{refused}"
+            );
+        }
+    }
+
+    #[test]
+    fn tls_may_be_asked_for_apart_from_the_address_but_not_on_a_unix_socket() {
+        let secure = |text: &str| text.parse::<HttpAddress>().unwrap().over_tls().is_secure();
+        assert!(secure("127.0.0.1:8501"));
+        assert!(!secure("unix:///run/herald.sock"));
+    }
+}

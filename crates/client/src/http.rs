@@ -1,0 +1,362 @@
+//! HTTP client of the own API, over TCP, TLS, a Unix socket or memory: one request, one connection,
+//! everything bounded but the length of a stream that is read as it comes.
+
+use std::io;
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use data_encoding::BASE64;
+use http_body_util::Full;
+pub use hyper::Method;
+use hyper::body::Bytes;
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderMap, HeaderValue, USER_AGENT};
+use hyper::{Request, Response, StatusCode};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::io::DuplexStream;
+use tokio::net::{TcpStream, UnixStream};
+use tokio::sync::mpsc;
+
+use super::address::Target;
+pub use super::address::{HttpAddress, HttpAddressError};
+use super::exchange::{self, Body, Call, Stream, reason};
+use herald_base::tls::TlsClient;
+
+/// Longest body of an answer, in octets.
+const BODY_OCTETS_MAX: usize = 256 * 1024 * 1024;
+/// How much of a refusal to an endless read is kept, in octets.
+const REASON_OCTETS_MAX: usize = 64 * 1024;
+/// Octets on their way through a connection in memory, in each direction.
+const PIPE_OCTETS_MAX: usize = 64 * 1024;
+
+/// An answer.
+#[derive(Clone, Debug)]
+pub struct HttpAnswer {
+    /// Its status.
+    pub status: StatusCode,
+    /// Its headers.
+    pub headers: HeaderMap,
+    /// Its body.
+    pub body: Bytes,
+}
+
+impl HttpAnswer {
+    /// The body as text, with replacement characters where it is none.
+    pub fn text(&self) -> String {
+        String::from_utf8_lossy(&self.body).into_owned()
+    }
+}
+
+/// Why a request has no useful answer.
+#[derive(Debug, thiserror::Error)]
+pub enum RequestError {
+    /// The address cannot be reached; nothing was sent.
+    #[error("{0}: dial {network} {1}: {why}", network = .1.network(), why = reason(.2))]
+    Connect(Call, HttpAddress, #[source] io::Error),
+    /// The TLS handshake failed; nothing was sent.
+    #[error("{0}: tls: {1}")]
+    Tls(Call, #[source] io::Error),
+    /// The exchange broke off; the request may have been carried out.
+    #[error("{0}: {1}")]
+    Exchange(Call, String),
+    /// No whole answer in time; the request may have been carried out.
+    #[error("{0}: no answer within {1:?}")]
+    Timeout(Call, Duration),
+    /// The agent refused.
+    #[error("Unexpected response code: {} ({text})", .status.as_u16())]
+    Status {
+        /// Status of the answer.
+        status: StatusCode,
+        /// Its body: the reason.
+        text: String,
+    },
+    /// The answer is not the JSON expected.
+    #[error("{0}: cannot read the answer: {1}")]
+    Json(Call, #[source] serde_json::Error),
+}
+
+/// Asks one agent.
+#[derive(Clone, Debug)]
+pub struct HttpClient {
+    address: HttpAddress,
+    token: Option<String>,
+    /// User and password (RFC 7617).
+    pub credentials: Option<(String, String)>,
+    /// Needed where the address asks for TLS.
+    pub tls: Option<TlsClient>,
+    /// Longest time for one request.
+    pub limit: Duration,
+    /// Takes the connections where the agent is in this process.
+    pipes: Option<mpsc::Sender<DuplexStream>>,
+}
+
+impl HttpClient {
+    /// A client of the agent at `address`; each request takes at most `limit`.
+    pub fn new(address: HttpAddress, token: Option<String>, limit: Duration) -> Self {
+        Self {
+            address,
+            token,
+            credentials: None,
+            tls: None,
+            limit,
+            pipes: None,
+        }
+    }
+
+    /// Makes a client of the agent in this process, which serves the connections that `pipes` gets.
+    pub fn in_process(pipes: mpsc::Sender<DuplexStream>, limit: Duration) -> Self {
+        Self {
+            pipes: Some(pipes),
+            ..Self::new(HttpAddress::Plain(Target::new("localhost", 0)), None, limit)
+        }
+    }
+
+    /// Asks for `path` (with its query) and reads the JSON answer.
+    ///
+    /// # Errors
+    /// [`RequestError`], also for any status but 200.
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, RequestError> {
+        Ok(self.read(Method::GET, path, String::new()).await?.1)
+    }
+
+    /// Sends `body` as it is, and reads the JSON answer with its headers.
+    ///
+    /// # Errors
+    /// [`RequestError`], also for any status but 200.
+    pub async fn read<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: impl Into<Bytes>,
+    ) -> Result<(HeaderMap, T), RequestError> {
+        let answer = accept(self.send(method.clone(), path, body.into()).await?)?;
+        let content = self.decode(method, path, &answer.body)?;
+        Ok((answer.headers, content))
+    }
+
+    /// Reads the JSON of the answer to a request.
+    pub(super) fn decode<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: &[u8],
+    ) -> Result<T, RequestError> {
+        serde_json::from_slice(body)
+            .map_err(|error| RequestError::Json(Call(method, self.address.url(path)), error))
+    }
+
+    /// Sends `body` as JSON to `path`.
+    ///
+    /// # Errors
+    /// [`RequestError`], also for any status but 200.
+    pub async fn put(&self, path: &str, body: &Value) -> Result<HttpAnswer, RequestError> {
+        self.write(Method::PUT, path, body).await
+    }
+
+    /// Sends `body` as JSON, or no body for null.
+    ///
+    /// # Errors
+    /// [`RequestError`], also for any status but 200.
+    pub async fn write(
+        &self,
+        method: Method,
+        path: &str,
+        body: &Value,
+    ) -> Result<HttpAnswer, RequestError> {
+        let body = match body {
+            Value::Null => Bytes::new(),
+            body => body.to_string().into(),
+        };
+        accept(self.send(method, path, body).await?)
+    }
+
+    /// Sends a request; any status is an answer.
+    ///
+    /// # Errors
+    /// [`RequestError`], but not `Status`.
+    pub async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        body: Bytes,
+    ) -> Result<HttpAnswer, RequestError> {
+        let call = &Call(method, self.address.url(path));
+        let request = self.request(call, path, body).map_err(broken(call))?;
+        let exchange = async {
+            let answer = exchange::send(self.connect(call).await?, request, None).await;
+            collect(call, answer.map_err(broken(call))?, BODY_OCTETS_MAX).await
+        };
+        self.within(call, exchange).await?
+    }
+
+    /// Asks for `path` and hands on what comes, as it comes, until the agent ends the answer or
+    /// `each` breaks off. The limit holds until the answer begins; then it may take for ever.
+    ///
+    /// # Errors
+    /// [`RequestError`], also for any status but 200.
+    pub async fn follow(
+        &self,
+        path: &str,
+        mut each: impl FnMut(&[u8]) -> ControlFlow<()>,
+    ) -> Result<(), RequestError> {
+        let call = &Call(Method::GET, self.address.url(path));
+        let request = self.request(call, path, Bytes::new());
+        let request = request.map_err(broken(call))?;
+        let stream = self.within(call, self.connect(call)).await??;
+        let answer = exchange::send(stream, request, None);
+        let mut answer = self.within(call, answer).await?.map_err(broken(call))?;
+        if answer.status() != StatusCode::OK {
+            let refusal = collect(call, answer, REASON_OCTETS_MAX);
+            return accept(self.within(call, refusal).await??).map(drop);
+        }
+        while let Some(octets) = answer.body_mut().next().await.map_err(broken(call))? {
+            if each(&octets).is_break() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for one step of a request, no longer than its limit.
+    async fn within<F: Future>(&self, call: &Call, step: F) -> Result<F::Output, RequestError> {
+        let result = tokio::time::timeout(self.limit, step).await;
+        result.map_err(|_| RequestError::Timeout(call.clone(), self.limit))
+    }
+
+    async fn connect(&self, call: &Call) -> Result<Box<dyn Stream>, RequestError> {
+        let unreachable = |error| RequestError::Connect(call.clone(), self.address.clone(), error);
+        if let Some(pipes) = &self.pipes {
+            let (near, far) = tokio::io::duplex(PIPE_OCTETS_MAX);
+            let stopped = |_| unreachable(io::Error::other("the agent is stopping"));
+            pipes.send(far).await.map_err(stopped)?;
+            return Ok(Box::new(near));
+        }
+        let target = match &self.address {
+            HttpAddress::Plain(target) | HttpAddress::Secure(target) => target,
+            HttpAddress::Socket(path) => {
+                let stream = UnixStream::connect(path).await.map_err(unreachable)?;
+                return Ok(Box::new(stream));
+            }
+        };
+        let host = target.host.as_str();
+        let stream = TcpStream::connect((host, target.port)).await;
+        let stream = stream.map_err(unreachable)?;
+        if !self.address.is_secure() {
+            return Ok(Box::new(stream));
+        }
+        let failed = |error| RequestError::Tls(call.clone(), error);
+        let tls = self.tls.as_ref();
+        let tls = tls.ok_or_else(|| failed(io::Error::other("this client has no TLS settings")))?;
+        Ok(Box::new(tls.connect(host, stream).await.map_err(failed)?))
+    }
+
+    fn request(
+        &self,
+        call: &Call,
+        path: &str,
+        body: Bytes,
+    ) -> Result<Request<Full<Bytes>>, String> {
+        let host = match &self.address {
+            HttpAddress::Socket(_) => "localhost".to_owned(),
+            address => address.to_string(),
+        };
+        let mut request = Request::builder()
+            .method(call.0.clone())
+            .uri(path)
+            .header(HOST, host)
+            .header(USER_AGENT, concat!("herald/", env!("CARGO_PKG_VERSION")));
+        if !body.is_empty() {
+            request = request.header(CONTENT_TYPE, "application/json");
+        }
+        if let Some((user, password)) = &self.credentials {
+            let credentials = BASE64.encode(format!("{user}:{password}").as_bytes());
+            request = request.header(AUTHORIZATION, format!("Basic {credentials}"));
+        }
+        if let Some(token) = &self.token {
+            let value = HeaderValue::from_str(token)
+                .map_err(|_| "the token has characters that no header may have")?;
+            request = request.header("x-consul-token", value);
+        }
+        request
+            .body(Full::new(body))
+            .map_err(|error| error.to_string())
+    }
+}
+
+/// An answer with all of its body, which must not be longer than `octets_max`.
+async fn collect(
+    call: &Call,
+    answer: Response<Body>,
+    octets_max: usize,
+) -> Result<HttpAnswer, RequestError> {
+    let (parts, body) = answer.into_parts();
+    Ok(HttpAnswer {
+        status: parts.status,
+        headers: parts.headers,
+        body: body.collect(octets_max).await.map_err(broken(call))?,
+    })
+}
+
+pub(super) fn accept(answer: HttpAnswer) -> Result<HttpAnswer, RequestError> {
+    match answer.status {
+        StatusCode::OK => Ok(answer),
+        status => Err(RequestError::Status {
+            status,
+            text: answer.text(),
+        }),
+    }
+}
+
+fn broken(call: &Call) -> impl Fn(String) -> RequestError {
+    |reason| RequestError::Exchange(call.clone(), reason)
+}
+
+/// `path` with a query string, if there are parameters.
+pub fn with_query(path: &str, parameters: &[String]) -> String {
+    match parameters {
+        [] => path.to_owned(),
+        parameters => format!("{path}?{}", parameters.join("&")),
+    }
+}
+
+/// `text` as part of a path or query: everything but unreserved characters is percent-encoded
+/// (RFC 3986 §2.3).
+pub fn encode(text: &str) -> String {
+    text.bytes()
+        .map(|octet| match octet {
+            b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => {
+                char::from(octet).to_string()
+            }
+            octet => format!("%{octet:02X}"),
+        })
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_refused_connection_names_method_url_and_address() {
+        // Nobody listens on a port that was just given back.
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        drop(listener);
+        let client = HttpClient::new(address.parse().unwrap(), None, Duration::from_secs(5));
+        let error = client
+            .get::<serde_json::Value>("/v1/x?y=1")
+            .await
+            .unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            format!(
+                "Get \"http://{address}/v1/x?y=1\": dial tcp {address}: connect: connection refused"
+            )
+        );
+    }
+
+    #[test]
+    fn names_are_encoded_for_urls() {
+        assert_eq!(encode("web/a b%\u{e9}"), "web%2Fa%20b%25%C3%A9");
+    }
+}

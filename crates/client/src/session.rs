@@ -1,0 +1,140 @@
+//! Typed calls of `/v1/session`: creates, renews and destroys sessions.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use hyper::StatusCode;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use herald_base::clock;
+use herald_types::duration;
+
+use super::http::{HttpClient, Method, RequestError, encode, with_query};
+
+/// Pause after a renewal that failed.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// The fate of a session's keys at its end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Behavior {
+    /// Their locks are released.
+    Release,
+    /// They are deleted.
+    Delete,
+}
+
+/// A session that this process has created.
+#[derive(Clone, Debug)]
+pub struct Session {
+    /// Its id.
+    pub id: String,
+    ttl: Duration,
+    /// When its creation was sent: the servers began to count the TTL no earlier.
+    created: Instant,
+}
+
+/// Why a session can no longer be relied on.
+#[derive(Debug, thiserror::Error)]
+pub enum SessionLoss {
+    /// The servers have ended it.
+    #[error("the session has ended")]
+    Ended,
+    /// No renewal succeeded within its TTL; the servers may end it at any time.
+    #[error("the session could not be renewed within its TTL of {0:?}")]
+    Expired(Duration, #[source] Option<RequestError>),
+}
+
+/// Manages sessions through one agent.
+#[derive(Clone, Debug)]
+pub struct SessionClient {
+    http: HttpClient,
+    parameters: Vec<String>,
+}
+
+impl SessionClient {
+    /// Makes a client that adds `parameters`, such as `dc=dc2`, to each request.
+    pub fn new(http: HttpClient, parameters: Vec<String>) -> Self {
+        Self { http, parameters }
+    }
+
+    /// Creates a session of the agent's node, with the default checks and lock-delay.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn create(
+        &self,
+        name: &str,
+        ttl: Duration,
+        behavior: Behavior,
+    ) -> Result<Session, RequestError> {
+        let body = json!({"Name": name, "TTL": duration::format(ttl), "Behavior": behavior});
+        self.create_from(&body, ttl).await
+    }
+
+    /// Creates a session from any request body; `ttl` is the TTL that the body names.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn create_from(&self, body: &Value, ttl: Duration) -> Result<Session, RequestError> {
+        #[derive(Deserialize)]
+        struct Reply {
+            #[serde(rename = "ID")]
+            id: String,
+        }
+        let (path, created) = (self.path("create"), clock::now());
+        let (_, Reply { id }) = self.http.read(Method::PUT, &path, body.to_string()).await?;
+        Ok(Session { id, ttl, created })
+    }
+
+    /// Starts the TTL of a session again; `false` if the session has ended.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn renew(&self, id: &str) -> Result<bool, RequestError> {
+        let path = self.path(&format!("renew/{}", encode(id)));
+        match self.http.put(&path, &Value::Null).await {
+            Ok(_) => Ok(true),
+            Err(RequestError::Status { status, .. }) if status == StatusCode::NOT_FOUND => {
+                Ok(false)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Ends a session, also one that has ended already.
+    ///
+    /// # Errors
+    /// [`RequestError`].
+    pub async fn destroy(&self, id: &str) -> Result<(), RequestError> {
+        let path = self.path(&format!("destroy/{}", encode(id)));
+        self.http.put(&path, &Value::Null).await.map(drop)
+    }
+
+    /// Renews `session` at every half of its TTL, from its creation on.
+    ///
+    /// # Errors
+    /// [`SessionLoss`], at the latest one TTL after the last successful renewal was sent.
+    pub async fn keep_alive(&self, session: &Session) -> Result<Infallible, SessionLoss> {
+        let (ttl, mut renewed) = (session.ttl, session.created);
+        let (mut due, mut failure) = (renewed + ttl / 2, None);
+        loop {
+            let renewal = async {
+                sleep_until(due).await;
+                (clock::now(), self.renew(&session.id).await)
+            };
+            match timeout_at(renewed + ttl, renewal).await {
+                Ok((sent, Ok(true))) => (renewed, due, failure) = (sent, sent + ttl / 2, None),
+                Ok((_, Ok(false))) => return Err(SessionLoss::Ended),
+                Ok((_, Err(error))) => (due, failure) = (clock::now() + RETRY_PAUSE, Some(error)),
+                Err(_) => return Err(SessionLoss::Expired(ttl, failure)),
+            }
+        }
+    }
+
+    fn path(&self, call: &str) -> String {
+        with_query(&format!("/v1/session/{call}"), &self.parameters)
+    }
+}

@@ -1,0 +1,74 @@
+//! Picks the queries that the recursors answer or `aliases` completes, and those of secondary name servers.
+
+use super::Exchange;
+use crate::answer::tools::{OpenAlias, Tools};
+use crate::config::settings::Home;
+use crate::handler::Reply;
+use crate::wire::encode::{Rcode, rtype};
+
+/// RD, in the third byte of a message.
+const RECURSION_DESIRED: u8 = 0x01;
+/// RA, in the fourth byte.
+const RECURSION_AVAILABLE: u8 = 0x80;
+/// The RCODE, in the fourth byte.
+const RCODE: u8 = 0x0f;
+
+/// Clears RA in the answer to a client that may not use the recursors.
+#[cold]
+pub(super) fn deny_recursion(buffer: &mut [u8], reply: Reply) {
+    if let (Reply::Send(_), Some(flags)) = (reply, buffer.get_mut(3)) {
+        *flags &= !RECURSION_AVAILABLE;
+    }
+}
+
+impl Exchange<'_> {
+    /// Whether this server transfers the zone that is asked for. It answers SOA as any agent does until a
+    /// leader has published the zone.
+    #[cold]
+    pub(super) fn is_for_primary(&self, tools: &Tools, home: Home<'_>) -> bool {
+        let zone = self.settings.primary();
+        let is_published = || tools.catalog.peek(|state| state.zone.version().is_some());
+        self.settings.transferred().is_some()
+            && matches!(home, Home::Catalog(_))
+            && self.name.suffix(0) == &*zone.wire
+            && tools.catalog.is_whole()
+            && (self.query.qtype != rtype::SOA || is_published())
+    }
+
+    /// Whether there are recursors, and this client may use them.
+    #[inline]
+    pub(super) fn may_recurse(&self) -> bool {
+        self.settings.recurses_for(self.received.source.ip())
+    }
+
+    /// Leaves a name that herald does not have to the recursors, if the client may use any.
+    pub(super) fn forward(&self, buffer: &mut [u8]) -> Reply {
+        if self.may_recurse() {
+            return Reply::Forward;
+        }
+        self.refuse(buffer, Rcode::Refused)
+    }
+
+    /// Leaves an answer that ends in an alias to the slow path, if that can resolve the `target`.
+    #[cold]
+    pub(super) fn hand_over_alias(&self, buffer: &[u8], reply: Reply, target: OpenAlias) -> Reply {
+        let (Reply::Send(octets), [_, _, flags, code, ..]) = (reply, buffer) else {
+            return reply;
+        };
+        let is_resolvable =
+            target == OpenAlias::Own || (flags & RECURSION_DESIRED != 0 && self.may_recurse());
+        match (octets.try_into(), self.octets_max.try_into()) {
+            // SERVFAIL may have replaced the answer since the alias was written.
+            (Ok(octets), Ok(octets_max))
+                if is_resolvable && code & RCODE == Rcode::NoError as u8 =>
+            {
+                Reply::Alias {
+                    octets,
+                    octets_max,
+                    has_edns: self.edns.is_some(),
+                }
+            }
+            _ => reply,
+        }
+    }
+}

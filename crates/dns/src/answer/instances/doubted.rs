@@ -1,0 +1,36 @@
+//! Decides whether the instances of doubted nodes are in the answer for a service.
+
+use herald_store::catalog::index::{Eligible, Family, InstanceView, Subset};
+
+use super::tags::Tags;
+use crate::answer::tools::Context;
+use crate::wire::encode::rtype;
+
+/// Chooses the group to answer from: doubted instances count only if no other has a record of the type
+/// that is asked.
+#[cold]
+#[inline(never)]
+pub(crate) fn choose_trusted<'v>(
+    context: &Context<'_>,
+    subset: &'v Subset,
+    tags: Option<Tags<'_>>,
+) -> &'v Eligible {
+    let only_passing = context.settings.only_passing;
+    let counts = |view: &InstanceView| {
+        !(only_passing && view.warning) && tags.is_none_or(|tags| tags.are_on(view))
+    };
+    let with_any = subset.eligible_to(|group| group.has(counts));
+    let has_address = |view: &InstanceView| counts(view) && view.family() != Family::Host;
+    let fits = |view: &InstanceView| match context.qtype {
+        rtype::A => view.v4.is_some(),
+        _ => view.v6.is_some(),
+    };
+    // A CNAME stands for all types, so no family can be taken from the other group (RFC 2181 §10.1).
+    if matches!(context.qtype, rtype::A | rtype::AAAA) && with_any.has(has_address) {
+        let with_family = subset.eligible_to(|group| group.has(|view| counts(view) && fits(view)));
+        if with_family.has(|view| counts(view) && fits(view)) {
+            return with_family;
+        }
+    }
+    with_any
+}

@@ -1,0 +1,58 @@
+//! The random generator of one worker. Its numbers spread load; nothing secret hangs on them.
+
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+
+/// A generator; never shared, so that drawing takes neither lock nor atomic.
+#[derive(Clone, Debug)]
+pub(crate) struct Random(SmallRng);
+
+impl Random {
+    /// A generator with a seed of its own.
+    pub(crate) fn new() -> Self {
+        Self::from_seed(rand::random())
+    }
+
+    /// The generator of a seed, for tests.
+    pub(crate) fn from_seed(seed: u64) -> Self {
+        Self(SmallRng::seed_from_u64(seed))
+    }
+
+    /// 64 random bits.
+    pub(crate) fn next(&mut self) -> u64 {
+        self.0.next_u64()
+    }
+
+    /// A number below `end`; 0 if `end` is 0. The bias is below `end` / 2^64.
+    pub(crate) fn below(&mut self, end: usize) -> usize {
+        let end = u64::try_from(end).unwrap_or(u64::MAX);
+        let product = u128::from(self.next()) * u128::from(end);
+        usize::try_from(product >> 64).unwrap_or(0)
+    }
+
+    /// A number between 0 and 1, neither of them.
+    pub(crate) fn fraction(&mut self) -> f64 {
+        let bits = u32::try_from(self.next() >> 32).unwrap_or(0);
+        (f64::from(bits) + 0.5) / 4_294_967_296.0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_numbers_below_the_end_come_about_equally_often() {
+        let mut random = Random::from_seed(1);
+        let mut counts = [0; 7];
+        for _ in 0..70_000 {
+            counts[random.below(7)] += 1;
+        }
+        assert!(
+            counts.iter().all(|count| (9_500..10_500).contains(count)),
+            "{counts:?}"
+        );
+        assert_eq!(random.below(0), 0);
+        assert_eq!(random.below(1), 0);
+    }
+}

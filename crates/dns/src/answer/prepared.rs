@@ -1,0 +1,105 @@
+//! Names of prepared queries: the slow path has a server run the query, and answers in its order.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use herald_api::methods::query::QueryInstances;
+use herald_store::catalog::index::ServiceView;
+
+use super::instances::lookup::ServiceMatch;
+use super::records::{service, zone};
+use super::tools::{Context, Memory, Tools, Verdict};
+use crate::config::settings::{Settings, TTL_SECONDS_MAX};
+use crate::upstream::{LookupMiss, QueryCall, UpstreamFacts};
+use crate::wire::compress::NameParts;
+use crate::wire::encode::Rcode;
+use crate::wire::message::Message;
+use crate::wire::name::{DottedName, Name};
+
+/// A question for a prepared query.
+pub(crate) struct QueryQuestion<'a> {
+    pub(crate) name: &'a Name,
+    /// Labels before the keyword.
+    pub(crate) labels: usize,
+    /// The address that `_ip` stands for.
+    pub(crate) client: IpAddr,
+    pub(crate) known: &'a UpstreamFacts,
+}
+
+/// Answers the name of a query. `None`, with nothing written, until the upstream has run the query.
+#[cold]
+#[inline(never)]
+pub(crate) fn answer(
+    context: &Context<'_>,
+    tools: &mut Tools,
+    message: &mut Message<'_>,
+    question: &QueryQuestion<'_>,
+) -> Option<Verdict> {
+    let QueryQuestion {
+        name,
+        labels,
+        client,
+        known,
+    } = *question;
+    if !known.has_run_query
+        && let Some(name) = query_name(name, labels)
+    {
+        let fresh = tools.memory == Memory::Outdated
+            || (context.settings.is_foreign && !context.settings.allow_stale);
+        tools.lack = Some(LookupMiss::Query(Box::new(QueryCall::new(
+            name,
+            client,
+            context.settings,
+            fresh,
+        ))));
+        return None;
+    }
+    let selected = known.query.as_ref().filter(|it| !it.views.is_empty());
+    let Some((selected, service)) = selected.and_then(|it| Some((it, it.service.clone()?))) else {
+        // `_tcp.query` stands above names that may exist (RFC 8020).
+        let is_parent = labels == 1 && name.label(0).starts_with(b"_");
+        let rcode = if is_parent {
+            Rcode::NoError
+        } else {
+            Rcode::NxDomain
+        };
+        return Some(zone::deny(
+            message,
+            rcode,
+            NameParts::end_of_question(name, labels),
+        ));
+    };
+    // A view sorts its instances by address, so the query's order is a list of positions.
+    let view = ServiceView::untagged(service, selected.views.clone());
+    let sorted = view.all.eligible(false).instances().iter();
+    let positions: HashMap<_, _> = sorted.map(Arc::as_ptr).zip(0..).collect();
+    let order = selected
+        .views
+        .iter()
+        .filter_map(|it| positions.get(&Arc::as_ptr(it)).copied());
+    let order: Vec<_> = order.collect();
+    let found = ServiceMatch::in_order(context, &view, &order, ttl(context.settings, selected));
+    let truncated = service::put_found(context, tools, message, &found, false);
+    Some(zone::conclude(context, message, name, labels, truncated))
+}
+
+/// Reads the name of a query: the labels joined with dots, or the first of `_name._protocol` (RFC 2782).
+pub(crate) fn query_name(name: &Name, labels: usize) -> Option<String> {
+    let mut dotted = DottedName::default();
+    let joined = str::from_utf8(dotted.join(name.wire(0, labels))?).ok()?;
+    let rfc2782 = joined
+        .strip_prefix('_')
+        .and_then(|rest| rest.rsplit_once("._"));
+    let rfc2782 = rfc2782.filter(|(_, protocol)| !protocol.contains('.'));
+    Some(rfc2782.map_or(joined, |(query, _)| query).to_owned())
+}
+
+/// Gives the TTL of a query's records in seconds: its own, else that of its service.
+pub(crate) fn ttl(settings: &Settings, selected: &QueryInstances) -> u32 {
+    match (selected.ttl, &selected.service) {
+        (Some(ttl), _) => ttl.as_secs().min(TTL_SECONDS_MAX).try_into().unwrap_or(0),
+        (None, Some(service)) => settings.service_ttls.of(&service.folded()),
+        (None, None) => 0,
+    }
+}

@@ -1,0 +1,9 @@
+//! Writes the records for each kind of name.
+
+pub(crate) mod addresses;
+pub(crate) mod chain;
+pub(crate) mod node;
+pub(crate) mod reverse;
+pub(crate) mod service;
+pub(crate) mod srv;
+pub(crate) mod zone;

@@ -1,0 +1,221 @@
+//! Reverse names: owners of addresses (RFC 1035 §3.5, RFC 3596 §2.5). Answered from an index, never
+//! by a scan.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use herald_store::catalog::state::AddressOwner;
+
+use super::zone;
+use crate::answer::tools::{Context, Tools, Verdict};
+use crate::config::settings::Zone;
+use crate::wire::compress::{NameParts, Place};
+use crate::wire::encode::{Rcode, rtype};
+use crate::wire::message::{Message, Section, Unwritten};
+use crate::wire::name::{LABEL_OCTETS_MAX, Name};
+
+/// Labels of `in-addr.arpa` and `ip6.arpa`.
+const APEX_LABELS: usize = 2;
+/// Labels of a whole IPv4 name: four numbers and the apex's two.
+const V4_LABELS: usize = 6;
+/// Labels of a whole IPv6 name: 32 digits and the apex's two.
+const V6_LABELS: usize = 34;
+
+/// The meaning of a name below `arpa.`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reverse {
+    /// A whole address.
+    Address(IpAddr),
+    /// Part of one, or an apex: it exists, since longer names may.
+    Part,
+    /// Neither.
+    Other,
+}
+
+/// Whether the recursors, if there are any, answer `name` whatever the catalog holds.
+///
+/// The catalog has only whole addresses. A validating resolver needs the SOA, NS, DS and DNSKEY
+/// records above them, or it rejects every signed PTR record.
+pub(crate) fn is_for_recursors(name: &Name, zone: &Zone, qtype: u16) -> bool {
+    // The length is enough here: `answer` reads the address, and passes on what it does not find.
+    let is_v4 = || zone.wire.ends_with(b"\x07in-addr\x04arpa\0");
+    if name.labels() == V6_LABELS || (name.labels() == V4_LABELS && is_v4()) {
+        return false;
+    }
+    // In a zone of `reverse_zones` the parents of the catalog's addresses must go on existing. A
+    // recursor would deny those of private ranges (RFC 6303).
+    let is_own_parent = zone.labels > APEX_LABELS && read(name) == Reverse::Part;
+    !is_own_parent || matches!(qtype, rtype::DS | rtype::DNSKEY)
+}
+
+/// Answers a reverse name; `zone` owns the SOA. `None` if recursors are to be asked.
+pub(crate) fn answer(
+    context: &Context<'_>,
+    tools: &mut Tools,
+    message: &mut Message<'_>,
+    name: &Name,
+    zone: &Zone,
+    may_recurse: bool,
+) -> Option<Verdict> {
+    let apex_label = name.labels().checked_sub(zone.labels)?;
+    if apex_label == 0 && matches!(context.qtype, rtype::SOA | rtype::NS) {
+        return Some(zone::answer_apex(context, tools, message));
+    }
+    let apex = NameParts::end_of_question(name, apex_label);
+    let owner = match read(name) {
+        Reverse::Part => return Some(zone::deny(message, Rcode::NoError, apex)),
+        Reverse::Address(ip) => tools.owner_of(ip.to_canonical()),
+        Reverse::Other => None,
+    };
+    let Some(owner) = owner else {
+        return (!may_recurse).then(|| zone::deny(message, Rcode::NxDomain, apex));
+    };
+    if !matches!(context.qtype, rtype::PTR | rtype::ANY) {
+        return Some(zone::deny(message, Rcode::NoError, apex));
+    }
+    Some(match put(context, message, &owner) {
+        Ok(_) => Verdict::answered(false),
+        Err(Unwritten::Full) => Verdict::answered(true),
+        Err(Unwritten::Unencodable) => {
+            tools.count_unencodable();
+            zone::deny(message, Rcode::NoError, apex)
+        }
+    })
+}
+
+fn put(
+    context: &Context<'_>,
+    message: &mut Message<'_>,
+    owner: &AddressOwner,
+) -> Result<Place, Unwritten> {
+    let mut wire = [0; 256];
+    let target = match owner {
+        AddressOwner::Node(name) => labels(name.as_str(), &mut wire).map(NameParts::Node),
+        AddressOwner::Service(name) => labels(name.as_str(), &mut wire).map(NameParts::Service),
+    };
+    let target = target.ok_or(Unwritten::Unencodable)?;
+    let ttl = context.settings.node_ttl;
+    message.pointer(
+        Section::Answer,
+        NameParts::Question,
+        rtype::PTR,
+        ttl,
+        target,
+    )
+}
+
+/// Writes the labels of a dotted name into `wire`, without a root.
+fn labels<'w>(text: &str, wire: &'w mut [u8]) -> Option<&'w [u8]> {
+    let mut at = 0;
+    for label in text.split('.') {
+        let end = at + 1 + label.len();
+        let length = u8::try_from(label.len()).ok()?;
+        if !(1..=LABEL_OCTETS_MAX).contains(&label.len()) {
+            return None;
+        }
+        let (first, rest) = wire.get_mut(at..end)?.split_first_mut()?;
+        *first = length;
+        rest.copy_from_slice(label.as_bytes());
+        at = end;
+    }
+    wire.get(..at)
+}
+
+/// The meaning of a name below `arpa.`.
+pub(crate) fn read(name: &Name) -> Reverse {
+    let labels = name.labels();
+    match name.suffix(labels.saturating_sub(2)) {
+        b"\x07in-addr\x04arpa\0" => match labels {
+            V4_LABELS => read_v4(name).map_or(Reverse::Other, Reverse::Address),
+            ..V4_LABELS => Reverse::Part,
+            _ => Reverse::Other,
+        },
+        b"\x03ip6\x04arpa\0" => match labels {
+            V6_LABELS => read_v6(name).map_or(Reverse::Other, Reverse::Address),
+            ..V6_LABELS => Reverse::Part,
+            _ => Reverse::Other,
+        },
+        b"\x04arpa\0" => Reverse::Part,
+        _ => Reverse::Other,
+    }
+}
+
+/// Four decimal numbers without leading zeros, the last one first.
+fn read_v4(name: &Name) -> Option<IpAddr> {
+    let mut octets = [0; 4];
+    for (label, octet) in octets.iter_mut().rev().enumerate() {
+        let digits = name.label(label);
+        let is_padded = digits.len() > 1 && digits.starts_with(b"0");
+        let is_number = digits.iter().all(u8::is_ascii_digit) && !is_padded;
+        *octet = std::str::from_utf8(digits)
+            .ok()
+            .filter(|_| is_number)?
+            .parse()
+            .ok()?;
+    }
+    Some(Ipv4Addr::from(octets).into())
+}
+
+/// 32 hexadecimal digits, the last one first.
+fn read_v6(name: &Name) -> Option<IpAddr> {
+    let mut bits = 0_u128;
+    for label in (0..32).rev() {
+        let &[digit] = name.label(label) else {
+            return None;
+        };
+        let digit = char::from(digit).to_digit(16)?;
+        bits = bits << 4 | u128::from(digit);
+    }
+    Some(Ipv6Addr::from_bits(bits).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::name::wire_from_text;
+
+    fn reverse(text: &str) -> Reverse {
+        let mut name = Name::default();
+        name.read(&wire_from_text(text, 255).unwrap()).unwrap();
+        read(&name)
+    }
+
+    #[test]
+    fn whole_names_are_addresses_and_shorter_ones_parts() {
+        assert_eq!(
+            reverse("1.0.0.10.IN-ADDR.arpa"),
+            Reverse::Address(IpAddr::from([10, 0, 0, 1]))
+        );
+        let digits = "1.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.8.b.d.0.1.0.0.2";
+        assert_eq!(
+            reverse(&format!("{digits}.ip6.arpa")),
+            Reverse::Address("2001:db8::1".parse().unwrap())
+        );
+        for part in [
+            "10.in-addr.arpa",
+            "in-addr.arpa",
+            "ip6.arpa",
+            "8.b.d.ip6.arpa",
+            "arpa",
+        ] {
+            assert_eq!(reverse(part), Reverse::Part, "{part}");
+        }
+    }
+
+    #[test]
+    fn names_that_are_no_address_are_neither() {
+        for other in [
+            "5.1.0.0.10.in-addr.arpa",
+            "256.0.0.10.in-addr.arpa",
+            "01.0.0.10.in-addr.arpa",
+            "x.0.0.10.in-addr.arpa",
+            "+1.0.0.10.in-addr.arpa",
+            "e164.arpa",
+        ] {
+            assert_eq!(reverse(other), Reverse::Other, "{other}");
+        }
+        assert_eq!(
+            reverse("0.0.0.0.in-addr.arpa"),
+            Reverse::Address(IpAddr::from([0, 0, 0, 0]))
+        );
+    }
+}

@@ -1,0 +1,240 @@
+//! The zone's own records: SOA, NS and `ns.<zone>`, and answers that say that there is nothing.
+//!
+//! It also answers names that spell an address, and concludes each answer.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use herald_base::clock;
+use herald_store::catalog::index::NodeView;
+use herald_types::is_dns_label;
+
+use crate::answer::instances::select::{Kind, Selection, Spans};
+use crate::answer::tools::{Context, Tools, Verdict, fits_type};
+use crate::wire::compress::{NameParts, Place};
+use crate::wire::encode::{Rcode, rtype};
+use crate::wire::message::{Message, Section, Unwritten};
+use crate::wire::name::Name;
+
+/// Service whose instances are the servers.
+pub(crate) const SERVERS: &[u8] = b"consul";
+/// Most name servers in one answer.
+const NAME_SERVERS_MAX: usize = 3;
+
+/// NODATA or NXDOMAIN: an SOA in authority, as RFC 2308 §2.1 and §2.2 ask, so that resolvers know how
+/// long to believe it (§5).
+///
+/// `owner` is the lowest name that a resolver may forward here, such as `service.<zone>`: BIND turns
+/// NODATA into SERVFAIL if the SOA is from above the zone that it forwards.
+pub(crate) fn deny(message: &mut Message<'_>, rcode: Rcode, owner: NameParts<'_>) -> Verdict {
+    // Left out only where a very long zone does not fit in a very small answer.
+    let _ = message.soa(Section::Authority, owner, serial());
+    Verdict {
+        rcode,
+        truncated: false,
+        error: None,
+    }
+}
+
+/// A question for the zone itself.
+pub(crate) fn answer_apex(
+    context: &Context<'_>,
+    tools: &mut Tools,
+    message: &mut Message<'_>,
+) -> Verdict {
+    match context.qtype {
+        rtype::SOA => {
+            let written = message.soa(Section::Answer, NameParts::Question, serial());
+            put_name_servers(context, tools, message, Section::Authority);
+            Verdict::answered(written == Err(Unwritten::Full))
+        }
+        rtype::NS => {
+            let truncated = put_name_servers(context, tools, message, Section::Answer);
+            if message.answers() == 0 && !truncated {
+                return deny(message, Rcode::NoError, NameParts::Question);
+            }
+            Verdict::answered(truncated && context.settings.enable_truncate)
+        }
+        _ => deny(message, Rcode::NoError, NameParts::Question),
+    }
+}
+
+/// `ns.<zone>`: the addresses of up to three servers, or of this agent's own node.
+pub(crate) fn answer_name_server(
+    context: &Context<'_>,
+    tools: &mut Tools,
+    message: &mut Message<'_>,
+) -> Verdict {
+    put_server_addresses(
+        context,
+        tools,
+        message,
+        Section::Answer,
+        NameParts::Question,
+    );
+    match message.answers() {
+        0 => deny(message, Rcode::NoError, NameParts::Apex),
+        _ => Verdict::answered(false),
+    }
+}
+
+/// The addresses behind `ns.<zone>` that fit the type asked.
+pub(crate) fn put_server_addresses(
+    context: &Context<'_>,
+    tools: &mut Tools,
+    message: &mut Message<'_>,
+    section: Section,
+    owner: NameParts<'_>,
+) {
+    let servers = servers(context, tools, |node| {
+        node.v4.is_some() || node.v6.is_some()
+    });
+    let own = match servers {
+        [None, ..] => tools.node(&context.settings.node_folded),
+        _ => None,
+    };
+    let own = own.as_deref().and_then(Option::as_ref);
+    for node in servers.iter().flatten().chain(own) {
+        for ip in addresses(node).filter(|ip| fits_type(context.qtype, *ip)) {
+            // What does not fit is left out: any one server will do.
+            let _ = message.address(section, owner, context.settings.node_ttl, ip);
+        }
+    }
+}
+
+/// Writes the NS records of the name asked and the addresses of their targets. Whether any NS
+/// record was left out.
+fn put_name_servers(
+    context: &Context<'_>,
+    tools: &mut Tools,
+    message: &mut Message<'_>,
+    section: Section,
+) -> bool {
+    let ttl = context.settings.node_ttl;
+    let servers = servers(context, tools, |node| is_dns_label(node.name.as_str()));
+    let mut targets: [Option<(Place, &NodeView)>; NAME_SERVERS_MAX] = [None; NAME_SERVERS_MAX];
+    let mut truncated = false;
+    for (target, node) in targets.iter_mut().zip(servers.iter().flatten()) {
+        let mut label = [0; 64];
+        let Some(label) = lower_case(node, &mut label) else {
+            continue;
+        };
+        let target_name = NameParts::Node(label);
+        match message.pointer(section, NameParts::Question, rtype::NS, ttl, target_name) {
+            Ok(place) => *target = Some((place, node)),
+            Err(Unwritten::Full) => truncated = true,
+            Err(Unwritten::Unencodable) => tools.count_unencodable(),
+        }
+    }
+    for (place, node) in targets.into_iter().flatten() {
+        for ip in addresses(node) {
+            let _ = message.address(Section::Additional, NameParts::Again(place), ttl, ip);
+        }
+    }
+    truncated
+}
+
+/// Up to three nodes with an eligible server, in random order, each once, the rest `None`.
+fn servers(
+    context: &Context<'_>,
+    tools: &mut Tools,
+    is_usable: impl Fn(&NodeView) -> bool,
+) -> [Option<Arc<NodeView>>; NAME_SERVERS_MAX] {
+    let mut servers = [const { None }; NAME_SERVERS_MAX];
+    let Some((view, _)) = tools.service(SERVERS, context.settings) else {
+        return servers;
+    };
+    let Some(view) = view.as_deref() else {
+        return servers;
+    };
+    let only_passing = context.settings.only_passing;
+    let eligible = view.all.eligible(only_passing);
+    let spans = Spans::of(eligible, Kind::Target, only_passing);
+    let Tools {
+        scratch, random, ..
+    } = tools;
+    let capacity = NAME_SERVERS_MAX;
+    let choice = Selection::new(
+        eligible,
+        Kind::Target,
+        spans,
+        false,
+        capacity,
+        scratch,
+        random,
+    );
+    for (_, instance) in choice {
+        let node = &instance.node;
+        let known = |other: &Arc<NodeView>| other.name == node.name;
+        if !is_usable(node) || servers.iter().flatten().any(known) {
+            continue;
+        }
+        match servers.iter_mut().find(|place| place.is_none()) {
+            Some(place) => *place = Some(Arc::clone(node)),
+            None => break,
+        }
+    }
+    servers
+}
+
+pub(crate) fn addresses(node: &NodeView) -> impl Iterator<Item = IpAddr> {
+    let v4 = node.v4.map(IpAddr::V4).into_iter();
+    v4.chain(node.v6.map(IpAddr::V6))
+}
+
+fn lower_case<'l>(node: &NodeView, label: &'l mut [u8; 64]) -> Option<&'l [u8]> {
+    let wire = node.labels.as_deref()?;
+    let label = label.get_mut(..wire.len())?;
+    label.copy_from_slice(wire);
+    label.make_ascii_lowercase();
+    Some(label)
+}
+
+/// Serial of the SOA: the time, since the zone changes all the time.
+fn serial() -> u32 {
+    let seconds = clock::since_epoch().as_secs();
+    u32::try_from(seconds & u64::from(u32::MAX)).unwrap_or(0)
+}
+
+/// The address in its own name, as in `<hex>.addr`; other types are NODATA.
+pub(crate) fn answer_address(
+    context: &Context<'_>,
+    message: &mut Message<'_>,
+    name: &Name,
+    ip: IpAddr,
+) -> Verdict {
+    let ttl = context.settings.node_ttl;
+    if !fits_type(context.qtype, ip) {
+        // Any labels may follow `addr`, but the owner of an SOA record must exist.
+        let zone = message.zone;
+        let is_known = [&*zone.wire, &*zone.names_end].contains(&name.suffix(2));
+        let owner = if is_known || name.label(1) != b"addr" {
+            NameParts::end_of_question(name, 1)
+        } else {
+            NameParts::Apex
+        };
+        return deny(message, Rcode::NoError, owner);
+    }
+    let written = message.address(Section::Answer, NameParts::Question, ttl, ip);
+    Verdict::answered(written == Err(Unwritten::Full))
+}
+
+/// NODATA where nothing was written, unless something was left out for want of room. The keyword is
+/// the label of `name` behind the first `labels`.
+pub(crate) fn conclude(
+    context: &Context<'_>,
+    message: &mut Message<'_>,
+    name: &Name,
+    labels: usize,
+    truncated: bool,
+) -> Verdict {
+    match (message.answers(), truncated) {
+        (0, false) => {
+            let owner = NameParts::end_of_question(name, labels);
+            deny(message, Rcode::NoError, owner)
+        }
+        // An empty answer without TC would say that there is nothing.
+        (0, true) => Verdict::answered(true),
+        (_, truncated) => Verdict::answered(truncated && context.settings.enable_truncate),
+    }
+}

@@ -1,0 +1,74 @@
+//! The configuration keys of the recursors.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use herald_base::document::keys;
+use herald_types::Network;
+
+keys! {
+    /// The name servers that answer for names outside herald's zones.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct RecursorOptions {
+        /// Name servers that are asked for names outside herald's zones and for unknown reverse
+        /// names: IP addresses, host names or address templates, each with an optional port (53). A
+        /// host name is resolved at the start and at a reload. Default: none, and such names are
+        /// refused.
+        entries: Vec<String> => key("recursors").reloads(),
+        /// The addresses that `entries` stand for.
+        addresses: Vec<SocketAddr> => derived().reloads().shown("DNSRecursors"),
+        /// Networks whose clients may use the recursors, besides loopback and the private and
+        /// link-local ranges. Default: none.
+        allowed: Vec<Network> => key("dns_config.recursion_allowed").reloads(),
+        /// Order in which the recursors are asked: `sequential` or `random`. A silent one is asked
+        /// last until it responds again.
+        strategy: Strategy => key_with("dns_config.recursor_strategy", |it| {
+            it.parse("a strategy as a string", |text| {
+                text.parse().map_err(|_| format!("{text:?} is neither sequential nor random"))
+            })
+        })
+        .reloads().shown_as("DNSRecursorStrategy", text),
+        /// Longest wait for one recursor, before the next is asked.
+        timeout: Duration = Duration::from_secs(2)
+            => span("dns_config.recursor_timeout", Duration::from_millis(1)..=Duration::from_secs(60))
+                .reloads().shown_as("DNSRecursorTimeout", time),
+        /// Most answers of recursors in the cache; 0 turns the cache off.
+        cache_entries: usize = 8_192
+            => integer("dns_config.recursor_cache_entries", 0..=1_000_000).reloads(),
+        /// Longest TTL of a recursor's records, in the cache and in answers.
+        max_ttl: Duration = Duration::from_secs(3_600)
+            => key("dns_config.recursor_max_ttl").reloads(),
+        /// Longest TTL of a recursor's negative answers, in the cache and in answers.
+        max_negative_ttl: Duration = Duration::from_secs(30)
+            => key("dns_config.recursor_max_negative_ttl").reloads(),
+    }
+}
+
+impl RecursorOptions {
+    /// Whether `client` may use the recursors. An open resolver would amplify floods (RFC 5358).
+    #[inline]
+    pub(crate) fn allows(&self, client: IpAddr) -> bool {
+        let is_private = match client.to_canonical() {
+            IpAddr::V4(ip) => {
+                // 100.64.0.0/10 (RFC 6598) is common for pods and overlay networks.
+                let is_shared = || matches!(ip.octets(), [100, 64..=127, ..]);
+                ip.is_loopback() || ip.is_private() || ip.is_link_local() || is_shared()
+            }
+            IpAddr::V6(ip) => {
+                ip.is_loopback() || ip.is_unique_local() || ip.is_unicast_link_local()
+            }
+        };
+        is_private || self.allowed.iter().any(|network| network.contains(client))
+    }
+}
+
+/// The order in which the recursors are asked.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::Display, strum::EnumString)]
+#[strum(serialize_all = "lowercase")]
+pub enum Strategy {
+    /// As they are configured.
+    #[default]
+    Sequential,
+    /// Shuffled for each query.
+    Random,
+}

@@ -1,0 +1,451 @@
+//! What an operator may choose about answers, checked once and made ready to be copied.
+//!
+//! A reload makes a new [`Settings`] and stores it in the `ArcSwap` that all workers share.
+
+use std::collections::HashSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use herald_store::zone;
+use herald_types::{Datacenter, Network};
+
+use super::options::{Options, RecursorOptions, SettingsError, TransferOptions};
+use super::ttls::ServiceTtls;
+use crate::wire::name::{NAME_OCTETS_MAX, Name, count_labels, labels, wire_from_text};
+
+/// Longest TTL, in seconds (RFC 2181 §8).
+pub(crate) const TTL_SECONDS_MAX: u64 = 0x7fff_ffff;
+/// Smallest UDP payload that anyone must accept, in octets (RFC 1035 §4.2.1, RFC 6891 §6.2.3).
+pub(crate) const UDP_OCTETS_MIN: u16 = 512;
+/// Largest reply herald sends in one datagram, in octets.
+pub(crate) const UDP_OCTETS_MAX: u16 = 65_000;
+/// Largest reply in one datagram to a client of a foreign network, unless configured, in octets: what
+/// fits common paths without fragments.
+const UDP_OCTETS_FOREIGN: u16 = 1_232;
+/// More answers than this never go to a client that did not say what it can take.
+const UDP_ANSWERS_MAX: usize = 8;
+/// Longest part that is put before a zone, in octets, less the datacenter: an IPv6 address in
+/// hexadecimal digits and `addr`.
+const ADDRESS_LABELS_OCTETS: usize = 33 + 5;
+
+/// A zone answered from the catalog, or a reverse zone.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Zone {
+    /// Name in wire format and lower case, with the root.
+    pub(crate) wire: Box<[u8]>,
+    /// Number of labels.
+    pub(crate) labels: usize,
+    /// `<datacenter>.<zone>`, which generated names end in. Empty for a reverse zone: no name is
+    /// generated below one.
+    pub(crate) names_end: Box<[u8]>,
+}
+
+impl Zone {
+    fn of_catalog(wire: Box<[u8]>, datacenter_label: &[u8]) -> Self {
+        Self {
+            names_end: [datacenter_label, &wire].concat().into(),
+            ..Self::reverse(wire)
+        }
+    }
+
+    fn reverse(wire: Box<[u8]>) -> Self {
+        Self {
+            labels: count_labels(&wire),
+            wire,
+            names_end: Box::default(),
+        }
+    }
+
+    fn covers(&self, name: &Name) -> bool {
+        name.labels()
+            .checked_sub(self.labels)
+            .is_some_and(|label| name.suffix(label) == &*self.wire)
+    }
+}
+
+/// Which part of herald a name belongs to, by its longest known suffix.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Home<'a> {
+    /// `domain` or `alt_domain`.
+    Catalog(&'a Zone),
+    /// Below `arpa.`; the zone is the apex that owns the SOA.
+    Reverse(&'a Zone),
+    /// A zone of the slow path.
+    Slow,
+    /// None of them.
+    Outside,
+}
+
+/// Checked choices, ready for use. See [`Options`] for what each means.
+#[derive(Clone, Debug)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "each is a configuration key of its own"
+)]
+pub struct Settings {
+    /// `domain` first, then `alt_domain`.
+    catalog_zones: Vec<Zone>,
+    /// Longest first; the last one is `arpa.` itself.
+    reverse_zones: Vec<Zone>,
+    slow_zones: HashSet<Box<[u8]>>,
+    slow_labels_max: Option<usize>,
+    /// All names above a catalog zone or a static zone, in wire format.
+    zone_parents: HashSet<Box<[u8]>>,
+    pub(crate) datacenter: Datacenter,
+    /// Whether that is another datacenter than this agent's.
+    pub(crate) is_foreign: bool,
+    /// The datacenter's label with its length octet.
+    pub(crate) datacenter_label: Box<[u8]>,
+    /// This agent's node, in the form that the catalog looks up.
+    pub(crate) node_folded: Box<[u8]>,
+    pub(crate) node_ttl: u32,
+    pub(crate) service_ttls: ServiceTtls,
+    pub(crate) only_passing: bool,
+    pub(crate) enable_truncate: bool,
+    pub(crate) udp_answer_limit: usize,
+    /// `usize::MAX` where there is no limit.
+    pub(crate) a_record_limit: usize,
+    pub(crate) compress: bool,
+    pub(crate) additional_txt: bool,
+    /// Refresh, retry, expire and minimum as they end the RDATA of SOA.
+    pub(crate) soa_timers: [[u8; 4]; 4],
+    pub(crate) soa_ttl: u32,
+    pub(crate) allow_stale: bool,
+    pub(crate) max_stale: Duration,
+    /// Largest datagram to any client, and to one of a foreign network.
+    udp_response_max: (u16, u16),
+    own_networks: Vec<Network>,
+    pub(crate) edns_size: u16,
+    pub(crate) recursors: RecursorOptions,
+    pub(crate) transfer: TransferOptions,
+    transferred: Option<Arc<zone::Settings>>,
+}
+
+impl Settings {
+    /// Checks options.
+    ///
+    /// # Errors
+    /// The first option that is out of its range.
+    pub fn new(options: Options) -> Result<Self, SettingsError> {
+        let datacenter_label = label(options.datacenter.as_str());
+        let catalog_zones = catalog_zones(&options, &datacenter_label)?;
+        let slow_zones = slow_zones(&options.slow_zones)?;
+        let zone = zone_settings(&options)?;
+        if options.transfer.key_name.is_some() != options.transfer.key_secret.is_some() {
+            return Err(SettingsError::HalfKey);
+        }
+        validate_range(
+            "dns_config.udp_answer_limit",
+            options.udp_answer_limit,
+            1,
+            usize::MAX,
+        )?;
+        validate_range(
+            "dns_config.udp_response_max",
+            options.udp_response_max.unwrap_or(UDP_OCTETS_MAX).into(),
+            UDP_OCTETS_MIN.into(),
+            UDP_OCTETS_MAX.into(),
+        )?;
+        validate_range(
+            "the EDNS size",
+            options.edns_size.into(),
+            UDP_OCTETS_MIN.into(),
+            u16::MAX.into(),
+        )?;
+        let apexes = catalog_zones.iter().map(|zone| &zone.wire);
+        let apexes = apexes.chain(&slow_zones);
+        Ok(Self {
+            zone_parents: apexes.flat_map(|apex| parents(apex)).collect(),
+            catalog_zones,
+            reverse_zones: reverse_zones(&options.reverse_zones)?,
+            slow_labels_max: slow_zones.iter().map(|wire| count_labels(wire)).max(),
+            slow_zones,
+            datacenter: options.datacenter,
+            is_foreign: false,
+            datacenter_label,
+            node_folded: options.node_name.folded(),
+            node_ttl: zone.node_ttl,
+            service_ttls: ServiceTtls::new(&zone.service_ttl),
+            only_passing: options.only_passing,
+            enable_truncate: options.enable_truncate,
+            udp_answer_limit: options.udp_answer_limit.min(UDP_ANSWERS_MAX),
+            a_record_limit: match options.a_record_limit {
+                0 => usize::MAX,
+                limit => limit,
+            },
+            compress: !options.disable_compression,
+            additional_txt: options.enable_additional_node_meta_txt,
+            soa_timers: zone.timers(),
+            soa_ttl: zone.negative_ttl,
+            allow_stale: options.allow_stale,
+            max_stale: options.max_stale,
+            udp_response_max: match options.udp_response_max {
+                Some(octets) => (octets, octets),
+                None => (UDP_OCTETS_MAX, UDP_OCTETS_FOREIGN),
+            },
+            own_networks: options.own_networks,
+            edns_size: options.edns_size,
+            recursors: options.recursors,
+            transferred: options.transfer.is_on().then(|| Arc::new(zone)),
+            transfer: options.transfer,
+        })
+    }
+
+    /// Gives the same choices for the names of another datacenter; `None` if those would be too long.
+    pub(crate) fn of_datacenter(&self, datacenter: &Datacenter) -> Option<Self> {
+        let datacenter_label = label(datacenter.as_str());
+        let zone = |zone: &Zone| {
+            let zone = Zone::of_catalog(zone.wire.clone(), &datacenter_label);
+            (ADDRESS_LABELS_OCTETS + zone.names_end.len() <= NAME_OCTETS_MAX).then_some(zone)
+        };
+        Some(Self {
+            catalog_zones: self.catalog_zones.iter().map(zone).collect::<Option<_>>()?,
+            datacenter: datacenter.clone(),
+            is_foreign: true,
+            datacenter_label,
+            ..self.clone()
+        })
+    }
+
+    /// Finds the zone that has the name of `zone`, which is one of other settings.
+    pub(crate) fn same_zone(&self, zone: &Zone) -> &Zone {
+        match &*self.catalog_zones {
+            [_, alternative] if alternative.wire == zone.wire => alternative,
+            _ => self.primary(),
+        }
+    }
+
+    /// Whether recursors answer outside names and unknown reverse names.
+    pub(crate) fn has_recursors(&self) -> bool {
+        !self.recursors.addresses.is_empty()
+    }
+
+    /// Whether there are recursors, and `client` may use them.
+    #[inline]
+    pub(crate) fn recurses_for(&self, client: IpAddr) -> bool {
+        self.has_recursors() && self.recursors.allows(client)
+    }
+
+    /// Octets of the largest datagram to `client`, which takes `accepted`: 512 where it has said
+    /// nothing.
+    pub(crate) fn datagram_max(&self, client: IpAddr, accepted: Option<u16>) -> u16 {
+        // RFC 6891 §6.2.3: "Values lower than 512 MUST be treated as equal to 512."
+        let accepted = accepted.map_or(UDP_OCTETS_MIN, |octets| octets.max(UDP_OCTETS_MIN));
+        let (most, foreign) = self.udp_response_max;
+        // Most clients take no more than every client gets, so that their address does not matter.
+        if accepted <= foreign || !self.is_near(client) {
+            accepted.min(foreign)
+        } else {
+            accepted.min(most)
+        }
+    }
+
+    fn is_near(&self, client: IpAddr) -> bool {
+        let mut networks = self.own_networks.iter();
+        client.to_canonical().is_loopback() || networks.any(|network| network.contains(client))
+    }
+
+    /// The part of herald that `name` belongs to: the longest suffix decides.
+    pub(crate) fn home(&self, name: &Name) -> Home<'_> {
+        let catalog = self
+            .catalog_zones
+            .iter()
+            .filter(|zone| zone.covers(name))
+            .max_by_key(|zone| zone.labels);
+        let (home, depth) = match catalog {
+            Some(zone) => (Home::Catalog(zone), zone.labels),
+            None => match self.reverse_zones.iter().find(|zone| zone.covers(name)) {
+                Some(zone) => (Home::Reverse(zone), zone.labels),
+                None => (Home::Outside, 0),
+            },
+        };
+        let longer = self
+            .slow_labels_max
+            .filter(|_| self.in_slow_zone(name, depth, &home));
+        longer.map_or(home, |_| Home::Slow)
+    }
+
+    /// Whether a zone of the slow path with more than `depth` labels covers `name`; outside all
+    /// other zones, the root counts too.
+    fn in_slow_zone(&self, name: &Name, depth: usize, home: &Home<'_>) -> bool {
+        let least = match home {
+            Home::Outside => 0,
+            _ => depth + 1,
+        };
+        let most = self.slow_labels_max.unwrap_or(0).min(name.labels());
+        (least..=most).rev().any(|labels| {
+            self.slow_zones
+                .contains(name.suffix(name.labels() - labels))
+        })
+    }
+
+    /// `domain` and `alt_domain` in wire format.
+    pub(crate) fn catalog_zones(&self) -> impl Iterator<Item = &[u8]> {
+        self.catalog_zones.iter().map(|zone| &*zone.wire)
+    }
+
+    /// `domain`.
+    pub fn primary(&self) -> &Zone {
+        self.catalog_zones
+            .first()
+            .expect("`catalog_zones` puts `domain` first")
+    }
+
+    /// Whether the labels of `name` before `zone_label` end in one of the catalog's zones again, as
+    /// in `web.service.consul.consul`: what a resolver with a search list asks, never a name here.
+    pub(crate) fn is_doubled(&self, name: &Name, zone_label: usize) -> bool {
+        self.catalog_zones.iter().any(|zone| {
+            zone_label.checked_sub(zone.labels).is_some_and(|first| {
+                let labels = name.wire(first, zone_label);
+                zone.wire
+                    .split_last()
+                    .is_some_and(|(_, wire)| wire == labels)
+                    && *self.datacenter_label != *labels
+            })
+        })
+    }
+
+    /// Whether one of the agent's zones lies below `name`, which therefore exists (RFC 8020).
+    pub(crate) fn is_above_zone(&self, name: &Name) -> bool {
+        self.zone_parents.contains(name.suffix(0))
+    }
+
+    /// Gives the choices that shape a transferred zone; `None` while transfer is off.
+    pub fn transferred(&self) -> Option<&Arc<zone::Settings>> {
+        self.transferred.as_ref()
+    }
+
+    /// The longest zone of the slow path that `name` is in, as its first label.
+    pub(crate) fn slow_zone_label(&self, name: &Name) -> Option<usize> {
+        let mut labels = 0..=name.labels();
+        labels.find(|label| self.slow_zones.contains(name.suffix(*label)))
+    }
+}
+
+/// Lists the names above `wire`, up to the root.
+fn parents(wire: &[u8]) -> impl Iterator<Item = Box<[u8]>> {
+    labels(wire).scan(wire, |rest, label| {
+        *rest = rest.get(1 + label.len()..)?;
+        Some(Box::from(*rest))
+    })
+}
+
+/// A datacenter's label with its length octet.
+fn label(text: &str) -> Box<[u8]> {
+    let length = u8::try_from(text.len()).expect("a datacenter has at most 63 octets");
+    let mut wire = vec![length];
+    wire.extend_from_slice(text.as_bytes());
+    wire.into()
+}
+
+fn catalog_zones(options: &Options, datacenter_label: &[u8]) -> Result<Vec<Zone>, SettingsError> {
+    let octets_max = NAME_OCTETS_MAX - ADDRESS_LABELS_OCTETS - datacenter_label.len();
+    let zone = |key: &'static str, text: &str| {
+        let wire = wire_from_text(text, octets_max)
+            .map_err(|source| SettingsError::Domain { key, source })?;
+        match wire.len() {
+            1 => Err(SettingsError::Root { key }),
+            _ => Ok(Zone::of_catalog(wire, datacenter_label)),
+        }
+    };
+    let mut zones = vec![zone("domain", &options.domain)?];
+    if let Some(text) = options
+        .alt_domain
+        .as_deref()
+        .filter(|text| !text.is_empty())
+    {
+        let alternative = zone("alt_domain", text)?;
+        if !zones.contains(&alternative) {
+            zones.push(alternative);
+        }
+    }
+    Ok(zones)
+}
+
+fn reverse_zones(texts: &[String]) -> Result<Vec<Zone>, SettingsError> {
+    let key = "dns_config.reverse_zones";
+    let standard = ["in-addr.arpa.", "ip6.arpa.", "arpa."];
+    let mut zones = Vec::new();
+    for text in texts.iter().map(String::as_str).chain(standard) {
+        let wire = wire_from_text(text, NAME_OCTETS_MAX)
+            .map_err(|source| SettingsError::Domain { key, source })?;
+        let within = text == "arpa."
+            || wire.ends_with(b"\x07in-addr\x04arpa\0")
+            || wire.ends_with(b"\x03ip6\x04arpa\0");
+        if !within {
+            return Err(SettingsError::ReverseZone {
+                zone: text.to_owned(),
+            });
+        }
+        zones.push(Zone::reverse(wire));
+    }
+    zones.sort_by_key(|zone| std::cmp::Reverse(zone.labels));
+    Ok(zones)
+}
+
+fn slow_zones(texts: &[String]) -> Result<HashSet<Box<[u8]>>, SettingsError> {
+    let wire = |text: &String| {
+        wire_from_text(text, NAME_OCTETS_MAX).map_err(|source| SettingsError::Domain {
+            key: "zones",
+            source,
+        })
+    };
+    texts.iter().map(wire).collect()
+}
+
+/// Validates the times and limits that this agent's answers share with a transferred zone.
+fn zone_settings(options: &Options) -> Result<zone::Settings, SettingsError> {
+    // Secondaries are to catch up soon after a lost NOTIFY, and to outlast a long outage.
+    let [refresh, retry, expire] = if options.transfer.is_on() {
+        [10, 5, 28 * 86_400]
+    } else {
+        [3_600, 600, 86_400]
+    };
+    let timer = |key, time: Option<_>, usual| time.map_or(Ok(usual), |time| seconds(key, time));
+    let service_ttl = options.service_ttl.iter().map(|(key, ttl)| {
+        let ttl = seconds(&format!("dns_config.service_ttl[{key:?}]"), *ttl)?;
+        Ok((key.clone(), ttl))
+    });
+    let soa = &options.soa;
+    Ok(zone::Settings {
+        refresh: timer("dns_config.soa.refresh", soa.refresh, refresh)?,
+        retry: timer("dns_config.soa.retry", soa.retry, retry)?,
+        expire: timer("dns_config.soa.expire", soa.expire, expire)?,
+        negative_ttl: seconds("dns_config.soa.min_ttl", soa.min_ttl)?,
+        node_ttl: seconds("dns_config.node_ttl", options.node_ttl)?,
+        service_ttl: service_ttl.collect::<Result<_, _>>()?,
+        only_passing: options.only_passing,
+        records_max: options.transfer.records_max,
+    })
+}
+
+fn seconds(key: &str, time: Duration) -> Result<u32, SettingsError> {
+    match u32::try_from(time.as_secs()) {
+        Ok(seconds) if time.as_secs() <= TTL_SECONDS_MAX => Ok(seconds),
+        _ => Err(SettingsError::Seconds {
+            key: key.to_owned(),
+            seconds: time.as_secs(),
+        }),
+    }
+}
+
+fn validate_range(
+    key: &'static str,
+    value: usize,
+    min: usize,
+    max: usize,
+) -> Result<(), SettingsError> {
+    if (min..=max).contains(&value) {
+        return Ok(());
+    }
+    Err(SettingsError::Range {
+        key,
+        value,
+        min,
+        max,
+    })
+}
+
+#[cfg(test)]
+mod tests;

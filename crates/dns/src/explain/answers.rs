@@ -1,0 +1,222 @@
+//! What three kinds of client are answered right now: the question is put to the code that answers
+//! queries, along the way that a query would take.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use hickory_proto::op::Message;
+use itertools::izip;
+
+use herald_base::clock;
+use herald_client::dig;
+use herald_types::Datacenter;
+
+use super::super::answer::{Responder, Sources};
+use super::super::handler::{Handler, ReceivedQuery, Reply, Transport};
+use super::{ClientAnswer, Question, Records};
+use crate::config::settings::Settings;
+use crate::server::desk::Desks;
+use crate::server::slow::Help;
+use crate::server::udp::batch::OCTETS_MAX;
+use crate::upstream::UpstreamFacts;
+use crate::wire::encode::rtype;
+use crate::wire::question::CLASS_IN;
+
+/// Octets that most clients with EDNS offer room for.
+const EDNS_OCTETS: u16 = 1232;
+/// Where the question comes from, which bounds the answers over UDP.
+pub(super) const ASKER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+/// Longest wait for the upstream.
+pub(super) const ASK: Duration = Duration::from_secs(1);
+/// The client whose records are shown.
+const SHOWN: usize = 1;
+
+/// A kind of client.
+struct Client {
+    name: &'static str,
+    transport: Transport,
+    /// Octets that it offers room for.
+    edns: Option<u16>,
+}
+
+const CLIENTS: [Client; 3] = [
+    Client {
+        name: "UDP without EDNS",
+        transport: Transport::Udp,
+        edns: None,
+    },
+    Client {
+        name: "UDP with EDNS 1232",
+        transport: Transport::Udp,
+        edns: Some(EDNS_OCTETS),
+    },
+    Client {
+        name: "TCP",
+        transport: Transport::Tcp,
+        edns: Some(EDNS_OCTETS),
+    },
+];
+
+/// Asks as each kind of client would. Also gives the datacenter that answers in place of this one.
+pub(super) async fn ask_all(
+    sources: &Sources,
+    help: &Help,
+    question: &Question,
+) -> (Vec<Vec<u8>>, Option<Datacenter>) {
+    let mut responder = Responder::new(sources.clone());
+    // The targets of aliases get other responders, so that this one tells of the name itself.
+    let sources = sources.clone();
+    let targets = Desks::new(Arc::new(move || Responder::new(sources.clone())));
+    let mut replies = Vec::with_capacity(CLIENTS.len());
+    for client in &CLIENTS {
+        replies.push(ask(&mut responder, &targets, help, question, client).await);
+    }
+    (replies, responder.failed_over().cloned())
+}
+
+/// From the worker to the slow path, as a query goes; empty where that would be SERVFAIL.
+async fn ask(
+    responder: &mut Responder,
+    targets: &Desks<Responder>,
+    help: &Help,
+    question: &Question,
+    client: &Client,
+) -> Vec<u8> {
+    let query = query(question, client.edns);
+    let received = ReceivedQuery {
+        length: query.len(),
+        transport: client.transport,
+        source: ASKER,
+    };
+    let mut buffer = query.clone();
+    buffer.resize(OCTETS_MAX, 0);
+    let settings = help.settings.load_full();
+    let (step, message) = match responder.handle(&received, &mut buffer) {
+        Reply::Slow => {
+            if let Some(next) = help.zones.answer(&query, &received, &settings) {
+                next
+            } else {
+                let attempt =
+                    |known: &UpstreamFacts| responder.attempt(&received, &mut buffer, known);
+                let settled = help
+                    .behind
+                    .settle(&help.datacenters, clock::now() + ASK, attempt);
+                settled.await.unwrap_or((Reply::Drop, Vec::new()))
+            }
+        }
+        step => (step, step.message(&received, &buffer).to_vec()),
+    };
+    match step {
+        Reply::Forward | Reply::Alias { .. } => {
+            let answer = help.complete(targets, step, &message, &received).await;
+            answer.unwrap_or_default()
+        }
+        // Only the SOA record is shown: an explanation must not hand out the zone.
+        Reply::Transfer if question.qtype() == rtype::SOA => help
+            .transfer(&message, &received)
+            .await
+            .recv()
+            .await
+            .unwrap_or_default(),
+        Reply::Transfer => Vec::new(),
+        _ => message,
+    }
+}
+
+/// A query as stub resolvers send it, with RD.
+fn query(question: &Question, edns: Option<u16>) -> Vec<u8> {
+    let additional = u8::from(edns.is_some());
+    let mut query = vec![0, 0, 1, 0, 0, 1, 0, 0, 0, 0, 0, additional];
+    query.extend_from_slice(&question.wire);
+    query.extend(question.qtype().to_be_bytes());
+    query.extend(CLASS_IN.to_be_bytes());
+    if let Some(octets) = edns {
+        // Root, type 41, the size, no flags and no options (RFC 6891 §6.1.2).
+        query.extend([0, 0, 41]);
+        query.extend(octets.to_be_bytes());
+        query.extend([0; 6]);
+    }
+    query
+}
+
+/// Reads the replies. `possible` are the records that an answer without limits has, where that is
+/// known; else it is what TCP carries.
+pub(super) fn describe(
+    replies: &[Vec<u8>],
+    settings: &Settings,
+    qtype: u16,
+    possible: Option<usize>,
+) -> (Vec<ClientAnswer>, Records) {
+    let decode = |reply: &Vec<u8>| Message::from_vec(reply).ok();
+    let messages: Vec<_> = replies.iter().map(decode).collect();
+    let most = messages.iter().flatten().map(|it| it.answers.len()).max();
+    let possible = possible.or(most).unwrap_or(0);
+    let answers = izip!(&CLIENTS, replies, &messages).map(|(client, reply, message)| {
+        let Some(message) = message else {
+            // The slow path fails a query that nothing answers.
+            return ClientAnswer {
+                client: client.name.to_owned(),
+                status: "SERVFAIL".to_owned(),
+                ..ClientAnswer::default()
+            };
+        };
+        let errors = message.edns.iter().flat_map(dig::extended_errors);
+        ClientAnswer {
+            client: client.name.to_owned(),
+            status: dig::mnemonic(message.metadata.response_code),
+            records: message.answers.len(),
+            octets: reply.len(),
+            truncated: message.metadata.truncation,
+            errors: errors.map(|(code, text)| error_text(code, &text)).collect(),
+            limit: limit(client, settings, qtype, message, possible),
+        }
+    });
+    let shown = messages.get(SHOWN).and_then(Option::as_ref);
+    (answers.collect(), shown.map(records).unwrap_or_default())
+}
+
+fn error_text(code: u16, text: &str) -> String {
+    match text {
+        "" => format!("{code}"),
+        text => format!("{code}: {text}"),
+    }
+}
+
+/// Which limit left out records of the answer section.
+fn limit(
+    client: &Client,
+    settings: &Settings,
+    qtype: u16,
+    message: &Message,
+    possible: usize,
+) -> Option<String> {
+    let written = message.answers.len();
+    if written >= possible {
+        return None;
+    }
+    let is_address = matches!(qtype, rtype::A | rtype::AAAA | rtype::ANY);
+    let is_plain = client.transport == Transport::Udp && client.edns.is_none();
+    let reason = if is_address && written == settings.a_record_limit {
+        format!("dns_config.a_record_limit is {written}")
+    } else if is_plain && written == settings.udp_answer_limit {
+        format!("dns_config.udp_answer_limit is {written}")
+    } else {
+        let octets = match (client.transport, client.edns) {
+            (Transport::Tcp, _) => usize::from(u16::MAX),
+            (Transport::Udp, accepted) => settings.datagram_max(ASKER.ip(), accepted).into(),
+        };
+        format!("the message may have {octets} octets")
+    };
+    let left_out = possible - written;
+    Some(format!("{left_out} of {possible}: {reason}"))
+}
+
+fn records(message: &Message) -> Records {
+    let lines = |records: &[hickory_proto::rr::Record]| records.iter().map(dig::line).collect();
+    Records {
+        answer: lines(&message.answers),
+        authority: lines(&message.authorities),
+        additional: lines(&message.additionals),
+    }
+}

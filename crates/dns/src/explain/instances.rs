@@ -1,0 +1,273 @@
+//! Why each instance of a service is in the answer or not.
+//!
+//! Eligibility is asked of the catalog, which makes the views that DNS answers from; the rest
+//! follows the fields of those views.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use herald_base::clock::Utc;
+use herald_store::catalog::index::{Exclusion, Family, InstanceView, Target, eligibility};
+use herald_store::catalog::{Catalog, CheckEntry, Instance, NodeEntry};
+use herald_types::{NODE_MAINTENANCE, ServiceName, Status};
+
+use super::rule::NamedService;
+use super::{CheckReport, INSTANCES_MAX, InstanceReport, Instances, cut, dotted};
+use crate::config::settings::Settings;
+use crate::wire::encode::rtype;
+
+/// Most checks that are named for one instance.
+const CHECKS_MAX: usize = 8;
+
+/// Why a node is doubted.
+const UNREACHED: &str = "the servers cannot reach the agent of its node";
+
+/// A question for the instances of a service.
+pub(super) struct ServiceQuestion<'a> {
+    pub(super) denoted: &'a NamedService,
+    pub(super) settings: &'a Settings,
+    pub(super) qtype: u16,
+    pub(super) type_text: String,
+}
+
+/// Returns the number of records in an answer that no limit cuts.
+pub(super) fn record_count(instances: &Instances) -> usize {
+    if instances.aliases {
+        instances.included.min(1)
+    } else {
+        instances.included
+    }
+}
+
+/// Goes through all instances of the service; `None` if there is none of that name. Keeps what is
+/// shown and one entry for each record, however many instances there are.
+pub(super) fn report(state: &Catalog, asked: &ServiceQuestion<'_>) -> Option<Instances> {
+    let name: ServiceName = asked.denoted.name.parse().ok()?;
+    let service = state.service(&name)?;
+    let candidates = || {
+        let instances = service.instances();
+        instances.filter_map(|instance| {
+            let node = state.node(&instance.node)?;
+            Some(Candidate { node, instance })
+        })
+    };
+    let eligible = || candidates().filter_map(|it| asked.consider(it.node, it.instance).ok());
+    let has_addresses = eligible().any(|view| view.family() != Family::Host);
+    // A doubted instance is answered only if there is no other.
+    let has_trusted = eligible().any(|it| !it.doubted && asked.record(&it, has_addresses).is_ok());
+    let mut drawn: HashMap<Record, Candidate<'_>> = HashMap::new();
+    let mut instances = Instances {
+        aliases: asked.qtype != rtype::SRV && !has_addresses,
+        ..Instances::default()
+    };
+    for candidate in candidates() {
+        let view = asked.consider(candidate.node, candidate.instance);
+        let result = view.and_then(|view| {
+            if view.doubted && has_trusted {
+                return Err(format!("doubted: {UNREACHED}, others are answered"));
+            }
+            let record = asked.record(&view, has_addresses)?;
+            if let Some(first) = drawn.get(&record) {
+                return Err(format!("same record as {first}: {record}"));
+            }
+            let text = candidate.praise(&view, &record);
+            drawn.insert(record, candidate);
+            Ok(text)
+        });
+        instances.registered += 1;
+        instances.included += usize::from(result.is_ok());
+        if instances.shown.len() < INSTANCES_MAX {
+            instances.shown.push(candidate.report(result));
+        }
+    }
+    Some(instances)
+}
+
+/// An instance on its node.
+#[derive(Clone, Copy, derive_more::Display)]
+#[display("{} on {}", instance.service.id, instance.node)]
+struct Candidate<'a> {
+    node: &'a NodeEntry,
+    instance: &'a Instance,
+}
+
+impl Candidate<'_> {
+    /// Describes the record of an included instance, with its warnings and doubts.
+    fn praise(self, view: &InstanceView, record: &Record) -> String {
+        let mut parts = vec![match record {
+            Record::Service { .. } => format!("{record} weight {}", view.weight),
+            Record::Address(_) | Record::Alias(_) => record.to_string(),
+        }];
+        if view.warning {
+            let warnings = complaints(self.node, self.instance, Status::Warning);
+            parts.push(format!("warning: {warnings}"));
+        }
+        if view.doubted {
+            parts.push(format!("doubted: {UNREACHED}, but there is no other"));
+        }
+        parts.join(", ")
+    }
+
+    fn report(self, result: Result<String, String>) -> InstanceReport {
+        let service = &self.instance.service;
+        let address = if service.address.is_none() {
+            &self.node.node.address
+        } else {
+            &service.address
+        };
+        let check = self.node.fault_of(self.instance).map(|entry| CheckReport {
+            id: entry.check.id.to_string(),
+            output: cut(entry.check.reason().to_owned()),
+            since: Utc::of(entry.since).map(|time| time.to_string()),
+        });
+        InstanceReport {
+            check,
+            node: self.node.node.name.to_string(),
+            id: service.id.to_string(),
+            address: cut(address.to_string()),
+            port: service.port,
+            included: result.is_ok(),
+            reason: cut(result.unwrap_or_else(|reason| reason)),
+        }
+    }
+}
+
+/// The identity of a record, by which duplicates are found.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, derive_more::Display)]
+enum Record {
+    Address(IpAddr),
+    /// In lower case.
+    #[display("CNAME {_0}")]
+    Alias(String),
+    /// Of two instances with the same target and port, either may be drawn, whatever its weight.
+    #[display("{target} port {port}")]
+    Service {
+        /// In lower case.
+        target: String,
+        port: u16,
+    },
+}
+
+impl ServiceQuestion<'_> {
+    /// The view of an instance that the name denotes and that may be answered, or why not.
+    fn consider(&self, node: &NodeEntry, instance: &Instance) -> Result<Arc<InstanceView>, String> {
+        let lacks = |tag: &&String| !instance.service.has_tag(tag);
+        if let Some(missing) = self.denoted.tags.iter().find(lacks) {
+            let tags = instance.service.tags.join(", ");
+            return Err(match tags.as_str() {
+                "" => format!("tag: no {missing}, it has no tags"),
+                tags => format!("tag: no {missing} among {tags}"),
+            });
+        }
+        let view = eligibility(node, instance).map_err(|exclusion| match exclusion {
+            Exclusion::Maintenance => maintenance(node, instance),
+            Exclusion::Critical => {
+                format!("critical: {}", complaints(node, instance, Status::Critical))
+            }
+            Exclusion::Unencodable => format!("not encodable: {}", unencodable(node, instance)),
+        })?;
+        if view.warning && self.settings.only_passing {
+            let warnings = complaints(node, instance, Status::Warning);
+            return Err(format!("only_passing: warning: {warnings}"));
+        }
+        Ok(view)
+    }
+
+    /// The record that an eligible instance gives to the type asked, or why none.
+    fn record(&self, view: &InstanceView, has_addresses: bool) -> Result<Record, String> {
+        let asked = &self.type_text;
+        if self.qtype == rtype::SRV {
+            return Ok(service_record(view));
+        }
+        if self.denoted.implied {
+            return Err(format!(
+                "only SRV records have this name, {asked} was asked"
+            ));
+        }
+        let ip = match self.qtype {
+            rtype::A => view.v4.map(IpAddr::V4),
+            rtype::AAAA => view.v6.map(IpAddr::V6),
+            rtype::ANY => view.any(),
+            _ => None,
+        };
+        if let Some(ip) = ip {
+            return Ok(Record::Address(ip));
+        }
+        match (view.host(), view.v4, view.v6) {
+            (Some(host), None, None) if !has_addresses => Ok(Record::Alias(dotted(host))),
+            (Some(host), None, None) => Err(format!(
+                "address is the host name {}, and others have addresses (RFC 2181 section 10.1)",
+                dotted(host)
+            )),
+            (_, Some(_), None) if self.qtype == rtype::AAAA => {
+                Err("address is IPv4 but AAAA was asked".to_owned())
+            }
+            (_, None, Some(_)) if self.qtype == rtype::A => {
+                Err("address is IPv6 but A was asked".to_owned())
+            }
+            _ => Err(format!("instances have no {asked} records")),
+        }
+    }
+}
+
+fn service_record(view: &InstanceView) -> Record {
+    let target = match &view.target {
+        Target::V4(ip) => ip.to_string(),
+        Target::V6(ip) => ip.to_string(),
+        Target::Node => format!("node {}", view.node.name),
+        Target::Host(host) => dotted(host),
+    };
+    Record::Service {
+        target,
+        port: view.port,
+    }
+}
+
+/// The checks with this status, those of the node first.
+fn complaints(node: &NodeEntry, instance: &Instance, status: Status) -> String {
+    let bad = |entry: &&Arc<CheckEntry>| entry.check.status == status;
+    let text = |what: &str, entry: &CheckEntry| {
+        let (id, index) = (&entry.check.id, entry.modify_index);
+        format!("{what}check {id} (as of index {index})")
+    };
+    let of_node = node.node_checks().filter(bad);
+    let own = instance.checks.iter().filter(bad);
+    let mut all = of_node
+        .map(|entry| text("node ", entry))
+        .chain(own.map(|entry| text("", entry)));
+    let mut named: Vec<String> = all.by_ref().take(CHECKS_MAX).collect();
+    match all.count() {
+        0 => {}
+        more => named.push(format!("and {more} more")),
+    }
+    named.join(", ")
+}
+
+/// Says whether the node or the instance is in maintenance, and why.
+fn maintenance(node: &NodeEntry, instance: &Instance) -> String {
+    let checks = node.node_checks().chain(&instance.checks);
+    let mut entries = checks
+        .map(|entry| &entry.check)
+        .filter(|check| check.is_maintenance() && check.status == Status::Critical);
+    let Some(check) = entries.next() else {
+        return "in maintenance".to_owned();
+    };
+    let of_node = check.id.as_str() == NODE_MAINTENANCE;
+    let who = if of_node { "node in" } else { "in" };
+    match &*check.notes {
+        "" => format!("{who} maintenance"),
+        notes => format!("{who} maintenance: {notes}"),
+    }
+}
+
+fn unencodable(node: &NodeEntry, instance: &Instance) -> String {
+    let own = &instance.service.address;
+    let of_node = &node.node.address;
+    match (own.host(), of_node.host()) {
+        (Some(host), _) => format!("address {host:?} is no host name"),
+        (None, Some(host)) => format!("address {host:?} of the node is no host name"),
+        (None, None) if own.is_none() && of_node.is_none() => "there is no address".to_owned(),
+        (None, None) => format!("node name {:?} is no domain name", node.node.name.as_str()),
+    }
+}

@@ -1,0 +1,42 @@
+//! DNS on port 8600: the engine that moves datagrams, and the answers.
+//!
+//! The hot path of a UDP query, all on one worker thread, without lock, allocation or await:
+//! `socket` binds, `server` receives a batch and hands each query to a [`Handler`], which is
+//! [`Responder`]: `question` decodes, `answer` picks from the catalog's views, `encode` writes into
+//! the same buffer, `server` sends the batch.
+
+pub mod answer;
+mod config;
+pub mod explain;
+pub mod handler;
+mod server;
+pub mod static_zones;
+pub mod upstream;
+mod wire;
+
+mod recursors;
+mod transfer;
+
+pub use self::answer::reminders::Reminders;
+pub use self::config::options::{
+    Options, RecursorOptions, Secret, SettingsError, Soa, Strategy, TransferOptions,
+};
+pub use self::config::settings::Settings;
+pub use self::server::config::Config;
+pub use self::server::counters::Totals;
+pub use self::server::slow::Help;
+pub use self::server::socket::BindError;
+pub use self::server::{Handle, StartError, start};
+pub use self::upstream::foreign::Datacenters;
+pub use self::upstream::freshness::Freshness;
+pub use self::upstream::{LookupMiss, QueryRoom, Upstream, UpstreamFacts};
+pub use self::wire::name::DomainError;
+pub use answer::{Responder, Sources};
+pub use explain::{Explainer, Explanation};
+pub use handler::{Handler, QuerySummary, ReceivedQuery, Reply, Transport};
+pub use recursors::Recursors;
+pub use static_zones::{StaticZones, ZonesError};
+pub use transfer::Primary;
+
+#[cfg(test)]
+mod tests;

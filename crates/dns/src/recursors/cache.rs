@@ -1,0 +1,170 @@
+//! Keeps whole responses of the recursors for the lowest TTL in them.
+//!
+//! A response is only ever served for the request that it answered, so no record of it can poison
+//! another name.
+
+use std::collections::HashMap;
+use std::mem;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use hickory_proto::op::{Message, ResponseCode};
+use hickory_proto::rr::RecordType;
+use tokio::time::Instant;
+
+use herald_base::clock;
+
+use super::exchange::Request;
+use crate::wire::response::{has_type, shuffle_addresses};
+
+/// Longest response that is cached, in bytes.
+const MAX_RESPONSE_BYTES: usize = 1_232;
+
+/// A bounded cache that evicts the half of its entries that was used least recently.
+pub(super) struct Cache {
+    /// Most entries in each generation.
+    generation_entries: usize,
+    generations: Mutex<Generations>,
+}
+
+#[derive(Default)]
+struct Generations {
+    young: HashMap<Request, Entry>,
+    old: HashMap<Request, Entry>,
+}
+
+#[derive(Clone)]
+struct Entry {
+    /// Encoded, since a decoded message takes up to twenty times the memory.
+    response: Arc<[u8]>,
+    stored_at: Instant,
+    ttl_seconds: u32,
+}
+
+impl Cache {
+    /// Makes a cache of `max_entries` responses, rounded up to an even number; 0 keeps nothing.
+    pub(super) fn new(max_entries: usize) -> Self {
+        Self {
+            generation_entries: max_entries.div_ceil(2),
+            generations: Mutex::default(),
+        }
+    }
+
+    /// Returns the response with the TTLs that are left, and its addresses in a new order.
+    pub(super) fn get(&self, request: &Request) -> Option<Message> {
+        let key = request.cache_key();
+        let entry = {
+            let mut generations = self.generations();
+            if let Some(entry) = generations.old.remove(&key) {
+                generations.insert(key.clone(), entry, self.generation_entries);
+            }
+            generations.young.get(&key)?.clone()
+        };
+        let age = u32::try_from((clock::now() - entry.stored_at).as_secs()).ok();
+        let age = age.filter(|age| *age < entry.ttl_seconds)?;
+        let mut found = Message::from_vec(&entry.response).ok()?;
+        let sections = [
+            &mut found.answers,
+            &mut found.authorities,
+            &mut found.additionals,
+        ];
+        for record in sections.into_iter().flatten() {
+            record.decrement_ttl(age);
+        }
+        shuffle_addresses(&mut found.answers);
+        Some(found)
+    }
+
+    /// Keeps a NOERROR or NXDOMAIN, if it is complete, small and has a lifetime.
+    pub(super) fn insert(&self, request: &Request, found: &Message) {
+        // RFC 2308 §5: only the SOA record gives a denial a lifetime.
+        let lacks_soa = is_denial(request, found) && !has_type(&found.authorities, RecordType::SOA);
+        let ttl_seconds = found.all_sections().map(|it| it.ttl).min().unwrap_or(0);
+        if self.generation_entries == 0 || ttl_seconds == 0 || lacks_soa || found.truncation {
+            return;
+        }
+        if let Ok(response) = found.to_vec()
+            && response.len() <= MAX_RESPONSE_BYTES
+        {
+            let entry = Entry {
+                response: response.into(),
+                stored_at: clock::now(),
+                ttl_seconds,
+            };
+            self.generations()
+                .insert(request.cache_key(), entry, self.generation_entries);
+        }
+    }
+
+    pub(super) fn clear(&self) {
+        *self.generations() = Generations::default();
+    }
+
+    fn generations(&self) -> MutexGuard<'_, Generations> {
+        self.generations
+            .lock()
+            .expect("no holder of this lock panics")
+    }
+}
+
+impl Generations {
+    fn insert(&mut self, key: Request, entry: Entry, generation_entries: usize) {
+        self.old.remove(&key);
+        if self.young.len() >= generation_entries && !self.young.contains_key(&key) {
+            self.old = mem::take(&mut self.young);
+        }
+        self.young.insert(key, entry);
+    }
+}
+
+/// Whether `found` has none of the requested records. Aliases may stand before a denial.
+pub(super) fn is_denial(request: &Request, found: &Message) -> bool {
+    let has_records = match request.question.query_type {
+        RecordType::ANY => !found.answers.is_empty(),
+        asked => has_type(&found.answers, asked),
+    };
+    found.response_code == ResponseCode::NXDomain || !has_records
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use hickory_proto::op::{OpCode, Query};
+    use hickory_proto::rr::rdata::A;
+    use hickory_proto::rr::{RData, Record};
+
+    use super::*;
+
+    fn store(cache: &Cache, name: &str) -> Request {
+        let question = Query::query(name.parse().unwrap(), RecordType::A);
+        let mut found = Message::response(0, OpCode::Query);
+        let address = RData::A(A::new(192, 0, 2, 1));
+        found.add_answer(Record::from_rdata(question.name.clone(), 10, address));
+        let request = Request::plain(question);
+        cache.insert(&request, &found);
+        request
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_ttl_counts_down_until_the_entry_expires() {
+        let cache = Cache::new(2);
+        let request = store(&cache, "a.example.");
+        tokio::time::advance(Duration::from_secs(9)).await;
+        assert_eq!(cache.get(&request).unwrap().answers[0].ttl, 1);
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert!(cache.get(&request).is_none());
+    }
+
+    #[test]
+    fn a_full_cache_keeps_what_is_in_use() {
+        let cache = Cache::new(8);
+        let [used, unused] = ["used.example.", "unused.example."].map(|name| store(&cache, name));
+        for number in 0..100 {
+            store(&cache, &format!("n{number}.example."));
+            assert!(cache.get(&used).is_some());
+        }
+        assert!(cache.get(&unused).is_none());
+        let generations = cache.generations();
+        assert!(generations.young.len() + generations.old.len() <= 8);
+    }
+}

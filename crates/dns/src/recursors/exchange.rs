@@ -1,0 +1,219 @@
+//! One question to one recursor: over UDP with retransmission, and over TCP where that is not enough.
+//!
+//! Each question has a connected socket of its own. So its source port is random (RFC 5452 §9.2), and
+//! a closed port is an error at once.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use futures_util::future::{FutureExt as _, select_ok};
+use hickory_proto::op::{Edns, Message, Query, ResponseCode};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpStream, UdpSocket};
+use tokio::time::{Instant, timeout, timeout_at};
+
+use herald_base::clock;
+use herald_client::Transport;
+use herald_client::address::connect_udp;
+
+use crate::wire::response;
+
+/// Datagrams that are sent within the timeout, at equal intervals.
+pub(super) const SENDS: u32 = 3;
+/// The EDNS size offered to recursors: what fits common paths without fragments.
+const EDNS_BYTES: u16 = 1_232;
+/// Longest datagram that is read. Some servers send more than they were offered.
+const MAX_DATAGRAM_BYTES: usize = 4_096;
+
+/// A question with the flags that change its answer.
+///
+/// They are the client's own. A recursor that cannot handle EDNS or AD thus works for every client
+/// that does without them, as it does behind Consul.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a flag of the query")]
+pub(super) struct Request {
+    pub(super) question: Query,
+    has_edns: bool,
+    /// DO: the answer is to carry signatures (RFC 3225).
+    dnssec_ok: bool,
+    /// AD: the answer is to say whether it was validated (RFC 6840 §5.7).
+    authentic_data: bool,
+    /// CD: the answer need not be validated (RFC 4035 §3.2.2).
+    checking_disabled: bool,
+}
+
+impl Request {
+    /// Takes over the question and the flags of a client's query; `None` if it has no question.
+    pub(super) fn new(query: &Message) -> Option<Self> {
+        let question = query.queries.first()?;
+        Some(Self {
+            question: Query::query(question.name.clone(), question.query_type),
+            has_edns: query.edns.is_some(),
+            dnssec_ok: response::is_dnssec_ok(query),
+            authentic_data: query.authentic_data,
+            checking_disabled: query.checking_disabled,
+        })
+    }
+
+    /// Makes a request with nothing that is newer than RFC 1035.
+    pub(super) fn plain(question: Query) -> Self {
+        Self {
+            question,
+            has_edns: false,
+            dnssec_ok: false,
+            authentic_data: false,
+            checking_disabled: false,
+        }
+    }
+
+    /// Returns the key of its answer in the cache. EDNS alone changes no record.
+    pub(super) fn cache_key(&self) -> Self {
+        Self {
+            has_edns: false,
+            ..self.clone()
+        }
+    }
+
+    fn encode(&self, id: u16) -> io::Result<Vec<u8>> {
+        let mut query = Message::query();
+        query.metadata.id = id;
+        query.metadata.recursion_desired = true;
+        query.metadata.authentic_data = self.authentic_data;
+        query.metadata.checking_disabled = self.checking_disabled;
+        query.add_query(self.question.clone());
+        if self.has_edns {
+            let edns = query.edns.insert(Edns::new());
+            edns.set_max_payload(EDNS_BYTES);
+            edns.set_dnssec_ok(self.dnssec_ok);
+        }
+        query.to_vec().map_err(io::Error::other)
+    }
+
+    /// Whether `response` repeats this question. Some old servers leave it out, and Consul accepts that.
+    fn matches(&self, response: &Message) -> bool {
+        response.queries.iter().all(|it| *it == self.question)
+    }
+}
+
+/// Asks `server`, and returns its response whatever the RCODE. `transport` is that of the client.
+///
+/// # Errors
+/// `TimedOut` after `limit`, `InvalidData` for a response that cannot be used, or the socket's error.
+pub(super) async fn ask(
+    server: SocketAddr,
+    request: &Request,
+    transport: Transport,
+    limit: Duration,
+) -> io::Result<Message> {
+    let exchange = Exchange {
+        server,
+        transport,
+        interval: limit / SENDS,
+        deadline: clock::now() + limit,
+    };
+    let first = exchange.run(request).await;
+    let rejects_edns = match &first {
+        Ok(it)
+            if matches!(
+                it.response_code,
+                ResponseCode::FormErr | ResponseCode::NotImp
+            ) =>
+        {
+            true
+        }
+        // An unsigned answer would be cached, so a passing error must not cost a validating client
+        // its signatures.
+        _ if request.dnssec_ok => false,
+        // RFC 6891 §7 asks for FORMERR, but servers without EDNS also send other errors, or garbage.
+        Ok(it) => it.edns.is_none() && !response::is_conclusive(it),
+        Err(error) => error.kind() == io::ErrorKind::InvalidData,
+    };
+    if request.has_edns && rejects_edns {
+        let plain = Request::plain(request.question.clone());
+        return exchange.run(&plain).await.or(first);
+    }
+    first
+}
+
+struct Exchange {
+    server: SocketAddr,
+    transport: Transport,
+    /// Time between two datagrams.
+    interval: Duration,
+    deadline: Instant,
+}
+
+impl Exchange {
+    async fn run(&self, request: &Request) -> io::Result<Message> {
+        let mut udp = self.over_udp(request).boxed();
+        if self.transport == Transport::Udp {
+            return udp.await;
+        }
+        // Consul asks over the client's transport, so a recursor may be reachable over TCP alone.
+        match timeout(self.interval, &mut udp).await {
+            Ok(Ok(response)) => Ok(response),
+            Ok(Err(error)) => self.over_tcp(request).await.or(Err(error)),
+            Err(_) => Ok(select_ok([udp, self.over_tcp(request).boxed()]).await?.0),
+        }
+    }
+
+    async fn over_udp(&self, request: &Request) -> io::Result<Message> {
+        let (socket, id) = (connect_udp(self.server).await?, rand::random());
+        let plain = Request::plain(request.question.clone());
+        for attempt in 1..=SENDS {
+            // Some firewalls drop EDNS. A client that needs signatures cannot do without it.
+            let (sent, until) = match attempt {
+                SENDS if request.dnssec_ok => (request, self.deadline),
+                SENDS => (&plain, self.deadline),
+                _ => (request, self.deadline.min(clock::now() + self.interval)),
+            };
+            socket.send(&sent.encode(id)?).await?;
+            let Ok(received) = timeout_at(until, receive(&socket, id, request)).await else {
+                continue;
+            };
+            return match received? {
+                Some(response) if !response.truncation => Ok(response),
+                // Without TCP the truncated response is the best there is.
+                partial => self.over_tcp(sent).await.or_else(|error| {
+                    partial.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, error))
+                }),
+            };
+        }
+        Err(io::ErrorKind::TimedOut.into())
+    }
+
+    async fn over_tcp(&self, request: &Request) -> io::Result<Message> {
+        let id = rand::random();
+        let query = request.encode(id)?;
+        let length = u16::try_from(query.len()).map_err(io::Error::other)?;
+        let framed = [&length.to_be_bytes()[..], &query].concat();
+        let exchange = async {
+            let mut stream = TcpStream::connect(self.server).await?;
+            stream.write_all(&framed).await?;
+            let mut bytes = vec![0; stream.read_u16().await?.into()];
+            stream.read_exact(&mut bytes).await?;
+            io::Result::Ok(bytes)
+        };
+        let response = Message::from_vec(&timeout_at(self.deadline, exchange).await??).ok();
+        let response = response.filter(|it| it.id == id && request.matches(it));
+        response.ok_or_else(|| io::ErrorKind::InvalidData.into())
+    }
+}
+
+/// Waits for the response to `request`; `None` if it cannot be decoded, as when it was cut off.
+async fn receive(socket: &UdpSocket, id: u16, request: &Request) -> io::Result<Option<Message>> {
+    let mut bytes = Vec::with_capacity(MAX_DATAGRAM_BYTES);
+    loop {
+        bytes.clear();
+        socket.recv_buf(&mut bytes).await?;
+        // The third byte begins with QR.
+        if !bytes.starts_with(&id.to_be_bytes()) || !matches!(bytes.get(2), Some(0x80..)) {
+            continue;
+        }
+        match Message::from_vec(&bytes) {
+            Ok(response) if !request.matches(&response) => {}
+            response => return Ok(response.ok()),
+        }
+    }
+}

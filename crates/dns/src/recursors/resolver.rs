@@ -1,0 +1,188 @@
+//! Asks the recursors in turn, once for all clients that have the same question at the same time.
+//!
+//! Recursors are not equals: the first may know inside names that a public one behind it denies. So
+//! only a silent one loses its place, and the answers of a fallback live briefly.
+
+use std::collections::HashMap;
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use futures_util::future::{FutureExt as _, Shared};
+use hickory_proto::op::Message;
+use hickory_proto::rr::RData;
+use prometheus_client::metrics::counter::Counter;
+use rand::seq::SliceRandom as _;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+
+use herald_base::metrics::figures;
+use herald_base::task::Tasks;
+use herald_client::Transport;
+
+use super::cache::{self, Cache};
+use super::exchange::Request;
+use super::server::Server;
+use crate::config::options::{RecursorOptions, Strategy};
+use crate::wire::edns::Code;
+use crate::wire::response;
+
+/// Longest TTL of a denial from a fallback.
+const FALLBACK_MAX_NEGATIVE_TTL: Duration = Duration::from_secs(5);
+/// Longest TTL of a fallback's records, which may be the outside view of an inside name.
+const FALLBACK_MAX_TTL: Duration = Duration::from_secs(30);
+
+figures! {
+    /// The figures of the recursors.
+    pub(super) struct Figures {
+        lookups: Counter[outcome] = "dns_recursor_lookups", "Lookups of outside names, by outcome";
+        timeouts: Counter = "dns_recursor_timeouts", "Questions that a recursor did not answer";
+    }
+}
+
+/// The result of a lookup in flight.
+type Lookup = Shared<oneshot::Receiver<Message>>;
+
+/// The recursors of one configuration, and their answers.
+#[derive(derive_more::Debug)]
+pub(super) struct Resolver {
+    pub(super) options: RecursorOptions,
+    #[debug(skip)]
+    pub(super) cache: Cache,
+    servers: Vec<Arc<Server>>,
+    /// Each entry holds a permit, which bounds them.
+    #[debug(skip)]
+    lookups: Mutex<HashMap<Request, Lookup>>,
+    figures: Figures,
+    tasks: Tasks,
+}
+
+impl Resolver {
+    pub(super) fn new(options: &RecursorOptions, figures: Figures, tasks: &Tasks) -> Self {
+        let server = |address: &SocketAddr| Arc::new(Server::new(*address, options.timeout, tasks));
+        Self {
+            options: options.clone(),
+            cache: Cache::new(options.cache_entries),
+            servers: options.addresses.iter().map(server).collect(),
+            lookups: Mutex::default(),
+            figures,
+            tasks: tasks.clone(),
+        }
+    }
+
+    /// Returns NOERROR or NXDOMAIN; SERVFAIL if no recursor has one, or `in_flight` has no permit.
+    pub(super) async fn resolve(
+        self: &Arc<Self>,
+        request: Request,
+        transport: Transport,
+        in_flight: &Arc<Semaphore>,
+    ) -> Message {
+        let count = |outcome| self.figures.lookups.with([outcome]).inc();
+        let failure = || response::failure(Code::NoReachableAuthority);
+        if let Some(found) = self.cache.get(&request) {
+            count("cached");
+            return found;
+        }
+        let Ok(permit) = Arc::clone(in_flight).try_acquire_owned() else {
+            count("busy");
+            return failure();
+        };
+        let (lookup, _permit) = self.join(request, transport, permit);
+        let found = lookup.await.unwrap_or_else(|_| failure());
+        let is_answered = response::is_conclusive(&found);
+        count(if is_answered { "answered" } else { "failed" });
+        found
+    }
+
+    /// Joins the lookup of `request`. A new one takes the permit, and runs to its end even if the
+    /// client gives up: the cache then has the answer for the next try.
+    fn join(
+        self: &Arc<Self>,
+        request: Request,
+        transport: Transport,
+        permit: OwnedSemaphorePermit,
+    ) -> (Lookup, Option<OwnedSemaphorePermit>) {
+        let mut lookups = self.lookups();
+        // Many equal questions in flight would make a forged response easier (RFC 5452 §5).
+        if let Some(lookup) = lookups.get(&request) {
+            return (lookup.clone(), Some(permit));
+        }
+        let (sender, receiver) = oneshot::channel();
+        let lookup = receiver.shared();
+        lookups.insert(request.clone(), lookup.clone());
+        let resolver = Arc::clone(self);
+        self.tasks.spawn(async move {
+            let found = resolver.ask_in_turn(&request, transport).await;
+            resolver.lookups().remove(&request);
+            drop((sender.send(found), permit));
+        });
+        (lookup, None)
+    }
+
+    async fn ask_in_turn(&self, request: &Request, transport: Transport) -> Message {
+        let mut failure = response::failure(Code::NoReachableAuthority);
+        for (place, server) in self.order() {
+            match server.ask(request, transport).await {
+                Ok(mut found) if response::is_conclusive(&found) => {
+                    found.metadata.authoritative = false;
+                    found.signature = None;
+                    self.limit_ttls(request, &mut found, place > 0);
+                    self.cache.insert(request, &found);
+                    return found;
+                }
+                // The recursor's own reason, such as a bad signature, says more than herald's.
+                Ok(found) if !response::extended_errors(&found).is_empty() => {
+                    failure.edns = found.edns;
+                }
+                Err(error) if error.kind() == ErrorKind::TimedOut => {
+                    self.figures.timeouts.inc();
+                }
+                Ok(_) | Err(_) => {}
+            }
+        }
+        failure
+    }
+
+    /// Lists the recursors with the silent ones last, each with the place that the strategy gave it.
+    fn order(&self) -> Vec<(usize, Arc<Server>)> {
+        let mut servers = self.servers.clone();
+        if self.options.strategy == Strategy::Random {
+            servers.shuffle(&mut rand::rng());
+        }
+        let mut order: Vec<_> = servers.into_iter().enumerate().collect();
+        order.sort_by_cached_key(|(_, server)| server.is_silent());
+        order
+    }
+
+    /// Lowers the TTLs in the message itself, so that the limits also hold in the clients' caches.
+    fn limit_ttls(&self, request: &Request, found: &mut Message, is_fallback: bool) {
+        let (mut positive, mut negative) = (self.options.max_ttl, self.options.max_negative_ttl);
+        if is_fallback {
+            positive = positive.min(FALLBACK_MAX_TTL);
+            negative = negative.min(FALLBACK_MAX_NEGATIVE_TTL);
+        }
+        let is_denial = cache::is_denial(request, found);
+        let sections = [
+            (&mut found.answers, positive),
+            (
+                &mut found.authorities,
+                if is_denial { negative } else { positive },
+            ),
+            (&mut found.additionals, positive),
+        ];
+        for (records, limit) in sections {
+            let limit = u32::try_from(limit.as_secs()).unwrap_or(u32::MAX);
+            for record in records {
+                record.ttl = record.ttl.min(limit);
+                if is_denial && let RData::SOA(soa) = &record.data {
+                    // RFC 2308 §5.
+                    record.ttl = record.ttl.min(soa.minimum);
+                }
+            }
+        }
+    }
+
+    fn lookups(&self) -> MutexGuard<'_, HashMap<Request, Lookup>> {
+        self.lookups.lock().expect("no holder of this lock panics")
+    }
+}

@@ -1,0 +1,280 @@
+//! Finishes the answers that memory leaves open: outside names, and aliases of any source.
+//!
+//! A stub resolver takes a CNAME without its target for "no such host". So each target is looked up
+//! as if the client had asked for it: in the catalog of any datacenter, in a static zone, or at the
+//! recursors. Workers have already followed the first steps within their own catalog (`chain`).
+//!
+//! **Invariant**: a chain ends in the target's records, in its denial, or in SERVFAIL. It ends in a
+//! CNAME only at a loop, or at an outside name that herald does not resolve for this client.
+
+use std::time::Duration;
+
+use hickory_proto::op::{Edns, Message, OpCode, Query, ResponseCode};
+use hickory_proto::rr::rdata::opt::{EdnsCode, EdnsOption};
+use hickory_proto::rr::{Name, Record, RecordType};
+
+use herald_base::clock;
+
+use super::desk::Memory;
+use crate::config::settings::{Home, Settings};
+use crate::handler::{ReceivedQuery, Reply};
+use crate::recursors::Recursors;
+use crate::static_zones::StaticZones;
+use crate::upstream::foreign::Datacenters;
+use crate::upstream::freshness::Freshness;
+use crate::upstream::{Upstream, UpstreamFacts};
+use crate::wire::edns::Code;
+use crate::wire::response::{self, alias_target, has_type};
+
+/// Longest time for a whole chain. It outlasts one dead recursor, and ends before the 5 s after
+/// which stub resolvers give up.
+const CHAIN_TIMEOUT: Duration = Duration::from_secs(4);
+/// Longest wait for this datacenter's servers, for one name.
+const UPSTREAM_TIMEOUT: Duration = Duration::from_millis(900);
+/// Most CNAME records in an answer; a longer chain is SERVFAIL.
+const MAX_ALIASES: usize = 32;
+
+/// The sources of answers, for one query.
+pub(crate) struct Follower<'a> {
+    pub(crate) memory: &'a dyn Memory,
+    pub(crate) freshness: &'a Freshness,
+    pub(crate) behind: &'a Upstream,
+    pub(crate) datacenters: &'a Datacenters,
+    pub(crate) zones: &'a StaticZones,
+    pub(crate) recursors: &'a Recursors,
+    pub(crate) settings: &'a Settings,
+    pub(crate) received: &'a ReceivedQuery,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    Catalog,
+    StaticZone,
+    Recursors,
+}
+
+/// The aliases from the question's name to the name that is looked up next.
+struct Chain {
+    aliases: Vec<Record>,
+    end: Query,
+    /// Whether the catalog has taken part, so that `enable_truncate` decides on TC.
+    has_catalog: bool,
+}
+
+impl Follower<'_> {
+    /// Takes the `step` that is left. `message` is the query for [`Reply::Forward`], and the answer
+    /// so far for [`Reply::Alias`]. `None` if a message cannot be decoded or encoded.
+    pub(crate) async fn complete(&self, step: Reply, message: &[u8]) -> Option<Vec<u8>> {
+        let (settings, client) = (self.settings, self.received.source.ip());
+        let message = Message::from_vec(message).ok()?;
+        let question = message.queries.first()?.clone();
+        let (first, source, max_bytes) = if let Reply::Alias { octets_max, .. } = step {
+            let source = match response::home(&question.name, settings) {
+                Home::Slow => Source::StaticZone,
+                _ => Source::Catalog,
+            };
+            (message, source, octets_max)
+        } else {
+            let accepted = message.edns.as_ref().map(Edns::max_payload);
+            let max_bytes = self.received.answer_max(accepted, settings);
+            let found = self.ask_recursors(&message).await;
+            let first = response::to_query(&message, found, client, settings);
+            let mut targets = first.answers.iter().filter_map(alias_target);
+            let leads_here = targets.any(|target| self.is_own(target));
+            if !(leads_here && response::follows_aliases(question.query_type)) {
+                return response::encode(first, max_bytes, true, settings);
+            }
+            (first, Source::Recursors, max_bytes)
+        };
+        let mut answer = first.clone();
+        answer.metadata.authentic_data = false;
+        let mut chain = Chain {
+            aliases: Vec::new(),
+            end: Query::query(question.name, question.query_type),
+            has_catalog: false,
+        };
+        let last = self.follow(&mut chain, &mut answer, (source, first), max_bytes);
+        let last = tokio::time::timeout(CHAIN_TIMEOUT, last).await;
+        let last = last.unwrap_or_else(|_| response::failure(Code::NoReachableAuthority));
+        let may_truncate = settings.enable_truncate || !chain.has_catalog;
+        chain.finish(&mut answer, last);
+        response::encode(answer, max_bytes, may_truncate, settings)
+    }
+
+    /// Extends `chain` until a source has the last word, and returns that. The EDNS options of the
+    /// steps before it go to `answer`.
+    async fn follow(
+        &self,
+        chain: &mut Chain,
+        answer: &mut Message,
+        (mut source, mut found): (Source, Message),
+        max_bytes: u16,
+    ) -> Message {
+        let nothing = || Message::response(0, OpCode::Query);
+        loop {
+            chain.has_catalog |= source == Source::Catalog;
+            let mut is_open = false;
+            while let Some(target) = chain.advance(&found) {
+                if chain.aliases.iter().any(|alias| alias.name == target) {
+                    return nothing();
+                }
+                if chain.aliases.len() > MAX_ALIASES {
+                    return response::failure(Code::Other);
+                }
+                // What a recursor says about one of herald's own names does not count.
+                if source == Source::Recursors && self.is_own(&target) {
+                    found = nothing();
+                }
+                is_open = true;
+            }
+            if !is_open || chain.ends_in(&found) {
+                if source == Source::Recursors {
+                    found
+                        .authorities
+                        .retain(|it| it.record_type() == RecordType::SOA);
+                    found.additionals.clear();
+                }
+                return found;
+            }
+            merge_options(answer, &found);
+            let query = next_query(answer, chain.end.clone(), max_bytes);
+            match self.lookup(&query).await {
+                Some(next) => (source, found) = next,
+                None => return nothing(),
+            }
+        }
+    }
+
+    /// Has the source of the name answer `query`; `None` if there is none for this client.
+    async fn lookup(&self, query: &Message) -> Option<(Source, Message)> {
+        let question = query.queries.first()?;
+        // Without RD the client is a resolver that follows aliases itself.
+        let may_recurse =
+            query.recursion_desired && self.settings.recurses_for(self.received.source.ip());
+        match response::home(&question.name, self.settings) {
+            Home::Outside => {}
+            Home::Slow => {
+                let found = self.zones.lookup(question)?;
+                if !(may_recurse && response::is_referral(&found)) {
+                    return Some((Source::StaticZone, found));
+                }
+            }
+            Home::Catalog(_) | Home::Reverse(_) => match self.ask_memory(query).await {
+                Ok((Reply::Forward, _)) => {}
+                Ok((Reply::Send(_) | Reply::Alias { .. }, bytes)) => {
+                    let found = Message::from_vec(&bytes);
+                    let found = found.unwrap_or_else(|_| response::failure(Code::Other));
+                    return Some((Source::Catalog, found));
+                }
+                Ok(_) => return None,
+                Err(code) => return Some((Source::Catalog, response::failure(code))),
+            },
+        }
+        if !may_recurse {
+            return None;
+        }
+        Some((Source::Recursors, self.ask_recursors(query).await))
+    }
+
+    async fn ask_memory(&self, query: &Message) -> Result<(Reply, Vec<u8>), Code> {
+        let query = query.to_vec().map_err(|_| Code::Other)?;
+        let received = ReceivedQuery {
+            length: query.len(),
+            ..*self.received
+        };
+        let limit = clock::now() + UPSTREAM_TIMEOUT;
+        self.freshness.loaded_by(limit).await;
+        let attempt = |known: &UpstreamFacts| self.memory.answer(&query, &received, known);
+        let (step, bytes, _) = self.behind.settle(self.datacenters, limit, attempt).await?;
+        Ok((step, bytes))
+    }
+
+    async fn ask_recursors(&self, query: &Message) -> Message {
+        let (transport, options) = (self.received.transport, &self.settings.recursors);
+        self.recursors.resolve(query, transport, options).await
+    }
+
+    fn is_own(&self, name: &Name) -> bool {
+        let home = response::home(name, self.settings);
+        matches!(home, Home::Catalog(_) | Home::Slow)
+    }
+}
+
+impl Chain {
+    /// Takes the CNAME that `found` has for the end of the chain, and returns the new end.
+    fn advance(&mut self, found: &Message) -> Option<Name> {
+        let records = found.answers.iter().filter(|it| it.name == self.end.name);
+        let target = records.clone().find_map(alias_target)?.clone();
+        // Beside the CNAME there is at most its signature.
+        self.aliases.extend(records.cloned());
+        self.end.name = target.clone();
+        Some(target)
+    }
+
+    /// Whether `found` answers or denies the end of the chain, or fails.
+    fn ends_in(&self, found: &Message) -> bool {
+        found.response_code != ResponseCode::NoError
+            || has_type(&found.authorities, RecordType::SOA)
+            || found.answers.iter().any(|it| self.is_wanted(it))
+    }
+
+    fn is_wanted(&self, record: &Record) -> bool {
+        record.name == self.end.name && record.record_type() == self.end.query_type
+    }
+
+    /// Puts the chain and the `last` word on its end into `answer`.
+    fn finish(mut self, answer: &mut Message, mut last: Message) {
+        merge_options(answer, &last);
+        if response::is_conclusive(&last) {
+            last.answers.retain(|it| self.is_wanted(it));
+            last.answers.splice(..0, self.aliases.drain(..));
+        } else {
+            // The aliases alone would be taken for a denial, and cached.
+            last = Message::error_msg(0, OpCode::Query, ResponseCode::ServFail);
+            answer.metadata.authoritative = false;
+        }
+        // RFC 6604: AA is about the first name, the RCODE about the last.
+        answer.metadata.response_code = last.response_code;
+        answer.metadata.truncation = last.truncation;
+        (answer.answers, answer.authorities) = (last.answers, last.authorities);
+        answer.additionals = last.additionals;
+    }
+}
+
+/// Makes the query that the client of `answer` would send for `question`.
+fn next_query(answer: &Message, question: Query, max_bytes: u16) -> Message {
+    let mut query = Message::query();
+    query.metadata.recursion_desired = answer.recursion_desired;
+    query.metadata.checking_disabled = answer.checking_disabled;
+    query.add_query(question);
+    if let Some(offered) = &answer.edns {
+        let edns = query.edns.insert(Edns::new()).set_max_payload(max_bytes);
+        // A prepared query may sort by the distance from this subnet.
+        if let Some(subnet) = offered.option(EdnsCode::Subnet) {
+            edns.options_mut().insert(subnet.clone());
+        }
+    }
+    query
+}
+
+/// Adds the extended errors of one step to `answer`, and narrows its subnet scope to that step's.
+fn merge_options(answer: &mut Message, step: &Message) {
+    let Some(options) = answer.edns.as_mut().map(Edns::options_mut) else {
+        return;
+    };
+    for error in response::extended_errors(step) {
+        if !options.options.contains(&error) {
+            options.options.push(error);
+        }
+    }
+    let subnet = step
+        .edns
+        .as_ref()
+        .and_then(|it| it.option(EdnsCode::Subnet));
+    if let Some(option @ EdnsOption::Subnet(subnet)) = subnet
+        && subnet.scope_prefix() > 0
+    {
+        options.remove(EdnsCode::Subnet);
+        options.insert(option.clone());
+    }
+}

@@ -1,0 +1,423 @@
+//! Answers the queries that this server's memory cannot, off the worker threads.
+//!
+//! A worker hands over the query's octets and where the answer goes; a bounded pool of tasks asks
+//! the static zones and, for what they do not cover, this agent's memory, once the upstream `behind`
+//! it has told what it lacks. Owns the bounds and the deadline; what a zone answers is
+//! `static_zones`. Queries for the `recursors` and open `aliases` have room and deadlines of their own, so
+//! a dead recursor keeps no other name waiting.
+//!
+//! Before a first state is in memory, queries for names wait here for it. Resolvers keep a SERVFAIL
+//! for 5 to 60 s, and stub resolvers that get one may not ask their next server; a second of silence
+//! costs them nothing.
+//!
+//! **Invariant**: a query that is taken gets a reply within its deadline, if only SERVFAIL; one
+//! that is not taken gets SERVFAIL at once, or nothing before there is a first state.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use futures_util::future::OptionFuture;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
+
+use herald_base::clock;
+use herald_base::metrics::Metrics;
+use herald_base::task::Tasks;
+use herald_store as store;
+
+use super::aliases::Follower;
+use super::config::SlowLimits;
+use super::counters::{Count, Counters};
+use super::desk::Memory;
+use super::socket::{Datagrams, Local};
+use crate::config::options::Options;
+use crate::config::settings::Settings;
+use crate::handler::{ReceivedQuery, Reply, Transport};
+use crate::recursors::Recursors;
+use crate::static_zones::StaticZones;
+use crate::transfer::Primary;
+use crate::upstream::foreign::Datacenters;
+use crate::upstream::freshness::Freshness;
+use crate::upstream::{Upstream, UpstreamFacts, WAN_TIME};
+use crate::wire::edns::Code;
+
+/// The door to the slow path; clones lead to the same pool.
+#[derive(Clone, Debug)]
+pub(crate) struct Slow {
+    jobs: mpsc::Sender<(Job, Return)>,
+    rooms: Rooms,
+    pub(crate) help: Arc<Help>,
+    counters: Arc<Counters>,
+}
+
+/// The places of the queries that wait or are worked on.
+#[derive(Clone, Debug)]
+struct Rooms {
+    own: Arc<Semaphore>,
+    recursors: Arc<Semaphore>,
+}
+
+impl Rooms {
+    fn enter(&self, step: Reply) -> Option<OwnedSemaphorePermit> {
+        let room = match step {
+            Reply::Forward | Reply::Alias { .. } => &self.recursors,
+            _ => &self.own,
+        };
+        Arc::clone(room).try_acquire_owned().ok()
+    }
+}
+
+/// Where an answer goes.
+#[derive(Debug)]
+pub(crate) enum Return {
+    /// Back through the socket that the query came from, from the address that was asked.
+    Datagram(Arc<Datagrams>, Option<Local>),
+    /// To the task of the connection.
+    Connection(oneshot::Sender<Vec<u8>>),
+}
+
+/// A query on its way.
+#[derive(Debug)]
+struct Job {
+    step: Reply,
+    /// The query, or the answer so far.
+    message: Vec<u8>,
+    received: ReceivedQuery,
+    since: tokio::time::Instant,
+    /// Held until the query is answered: what bounds the pool.
+    place: Option<OwnedSemaphorePermit>,
+}
+
+/// The sources of the slow path's answers.
+#[derive(Clone, Debug)]
+pub struct Help {
+    /// Zones from files, asked first.
+    pub zones: StaticZones,
+    /// The recursors, asked for names outside all zones.
+    pub recursors: Recursors,
+    /// Answers secondary name servers.
+    pub primary: Primary,
+    /// The upstream, asked for data that memory lacks.
+    pub behind: Upstream,
+    /// The other datacenters, asked for their names.
+    pub datacenters: Datacenters,
+    /// The choices in force, which bound the answers of the zones.
+    pub settings: Arc<ArcSwap<Settings>>,
+    /// Tells when there is a first state to answer from.
+    pub freshness: Arc<Freshness>,
+}
+
+impl Help {
+    /// Takes a step that is [`Reply::Forward`] or [`Reply::Alias`], and returns the whole answer.
+    pub async fn complete(
+        &self,
+        memory: &dyn Memory,
+        step: Reply,
+        message: &[u8],
+        received: &ReceivedQuery,
+    ) -> Option<Vec<u8>> {
+        let settings = self.settings.load_full();
+        let follower = Follower {
+            memory,
+            freshness: &self.freshness,
+            behind: &self.behind,
+            datacenters: &self.datacenters,
+            zones: &self.zones,
+            recursors: &self.recursors,
+            settings: &settings,
+            received,
+        };
+        // Boxed, so that the tasks of other queries stay small.
+        Box::pin(follower.complete(step, message)).await
+    }
+
+    /// Has the primary answer a secondary; gives the messages of the answer.
+    pub async fn transfer(
+        &self,
+        query: &[u8],
+        received: &ReceivedQuery,
+    ) -> mpsc::Receiver<Vec<u8>> {
+        self.primary
+            .answer(query, received, self.settings.load_full())
+            .await
+    }
+}
+
+impl From<StaticZones> for Help {
+    /// The zones alone, with default settings, and nothing to wait for.
+    fn from(zones: StaticZones) -> Self {
+        let name = "a datacenter and a node may have this name";
+        let mut options = Options::new("dc1".parse().expect(name), "n1".parse().expect(name));
+        options.slow_zones = zones.origins().to_vec();
+        let settings = Settings::new(options).expect("the defaults are sound");
+        Self {
+            zones,
+            recursors: Recursors::new(
+                SlowLimits::default().forwarded_max,
+                &Metrics::new(),
+                &Tasks::new(),
+            ),
+            primary: Primary::new(store::open_server().1, &Metrics::new()),
+            behind: Upstream::Nobody,
+            datacenters: Datacenters::default(),
+            settings: Arc::new(ArcSwap::from_pointee(settings)),
+            freshness: Arc::new(Freshness::fresh()),
+        }
+    }
+}
+
+/// The state that the tasks of the pool share.
+struct Pool {
+    help: Arc<Help>,
+    memory: Arc<dyn Memory>,
+    rooms: Rooms,
+    working: Semaphore,
+    deadline: Duration,
+    stopping: CancellationToken,
+    counters: Arc<Counters>,
+}
+
+impl Slow {
+    /// Starts the pool.
+    pub(crate) fn start(
+        limits: &SlowLimits,
+        help: Help,
+        memory: Arc<dyn Memory>,
+        counters: Arc<Counters>,
+        tasks: &Tasks,
+    ) -> Self {
+        let (jobs, received) = mpsc::channel(2 * limits.queries_max.max(1));
+        let room = || Arc::new(Semaphore::new(limits.queries_max));
+        let rooms = Rooms {
+            own: room(),
+            recursors: room(),
+        };
+        let help = Arc::new(help);
+        let pool = Arc::new(Pool {
+            help: Arc::clone(&help),
+            memory,
+            rooms: rooms.clone(),
+            working: Semaphore::new(limits.concurrent_max),
+            deadline: limits.deadline,
+            stopping: tasks.stopping(),
+            counters: Arc::clone(&counters),
+        });
+        tasks.spawn(dispatch(received, pool, tasks.clone()));
+        Self {
+            jobs,
+            rooms,
+            help,
+            counters,
+        }
+    }
+
+    /// Takes the message in `buffer` for its next `step`, and returns 0. If there is no room, it leaves
+    /// SERVFAIL there and returns its octets. Before a first state there is none, since the client asks
+    /// again after silence.
+    pub(crate) fn hand_over(
+        &self,
+        step: Reply,
+        received: &ReceivedQuery,
+        buffer: &mut [u8],
+        to: impl FnOnce() -> Return,
+    ) -> usize {
+        let message = step.message(received, buffer);
+        let job = self.rooms.enter(step).map(|place| Job {
+            step,
+            message: message.to_vec(),
+            received: *received,
+            since: clock::now(),
+            place: Some(place),
+        });
+        if job.is_some_and(|job| self.jobs.try_send((job, to())).is_ok()) {
+            return 0;
+        }
+        self.counters.slow_full.inc();
+        match step {
+            Reply::Slow if !self.help.freshness.is_loaded() => 0,
+            _ => fail(buffer, received.length, step, Code::NoReachableAuthority),
+        }
+    }
+}
+
+async fn dispatch(mut jobs: mpsc::Receiver<(Job, Return)>, pool: Arc<Pool>, tasks: Tasks) {
+    while let Some((job, to)) = jobs.recv().await {
+        // Bounded by the place that each job holds.
+        tasks.spawn_draining(Arc::clone(&pool).work(job, to));
+    }
+}
+
+impl Pool {
+    async fn work(self: Arc<Self>, mut job: Job, to: Return) {
+        if job.step == Reply::Slow {
+            let deadline = job.since + self.deadline + WAN_TIME;
+            let asked = tokio::time::timeout_at(deadline, self.ask(&job)).await;
+            match asked.unwrap_or(Err(Code::NoReachableAuthority)) {
+                Ok((step, message)) => (job.step, job.message) = (step, message),
+                Err(unanswered) => {
+                    self.counters.slow_late.inc();
+                    return self.send(&job, failure(&job, unanswered), to);
+                }
+            }
+            if let Reply::Send(_) = job.step {
+                let answer = std::mem::take(&mut job.message);
+                return self.send(&job, answer, to);
+            }
+            // The rest may have to wait for the recursors, and so takes one of their places.
+            job.place = self.rooms.enter(job.step);
+        }
+        if job.step == Reply::Transfer {
+            let answer = self
+                .help
+                .transfer(&job.message, &job.received)
+                .await
+                .recv()
+                .await;
+            let answer = answer.unwrap_or_else(|| failure(&job, Code::Other));
+            return self.send(&job, answer, to);
+        }
+        let completed = self
+            .help
+            .complete(&*self.memory, job.step, &job.message, &job.received);
+        let completed = OptionFuture::from(job.place.as_ref().map(|_| completed));
+        let answer = self.stopping.run_until_cancelled(completed).await;
+        let answer = answer.flatten().flatten();
+        let answer = answer.unwrap_or_else(|| failure(&job, Code::NoReachableAuthority));
+        self.send(&job, answer, to);
+    }
+
+    fn send(&self, job: &Job, answer: Vec<u8>, to: Return) {
+        match to {
+            // A connection that has gone needs no answer.
+            Return::Connection(sender) => drop(sender.send(answer)),
+            Return::Datagram(socket, local) => {
+                let row = &self.counters.slow;
+                match socket.send(&answer, job.received.source, local) {
+                    Ok(_) => row.answer(&answer, clock::now() - job.since, Count::add_shared),
+                    Err(_) => row.refused.add_shared(1),
+                }
+            }
+        }
+    }
+
+    /// Answers from the static zones or from memory; gives the next step with its message.
+    async fn ask(&self, job: &Job) -> Result<(Reply, Vec<u8>), Code> {
+        let from_zones = async {
+            let (_working, settings) = (self.working().await?, self.help.settings.load_full());
+            Ok(self
+                .help
+                .zones
+                .answer(&job.message, &job.received, &settings))
+        };
+        let from_zones = tokio::time::timeout_at(job.since + self.deadline, from_zones).await;
+        if let Some(next) = from_zones.map_err(|_| Code::NoReachableAuthority)?? {
+            return Ok(next);
+        }
+        // A tenth of the time is kept to answer from memory if the upstream is late.
+        let limit = job.since + self.deadline * 9 / 10;
+        self.help.freshness.loaded_by(limit).await;
+        let mut working = Some(self.working().await?);
+        let attempt = |known: &UpstreamFacts| {
+            let answer = self.memory.answer(&job.message, &job.received, known);
+            // Release the permit: a query that waits for the upstream must not hold up others.
+            working = None;
+            answer
+        };
+        let (step, message, asked) = self
+            .help
+            .behind
+            .settle(&self.help.datacenters, limit, attempt)
+            .await?;
+        let row = match job.received.transport {
+            Transport::Udp => &self.counters.slow,
+            Transport::Tcp => &self.counters.tcp,
+        };
+        row.stale.add_shared(u64::from(asked.stale));
+        row.failed_over.add_shared(u64::from(asked.failed_over));
+        Ok((step, message))
+    }
+
+    async fn working(&self) -> Result<SemaphorePermit<'_>, Code> {
+        let working = self.working.acquire().await;
+        working.map_err(|_| Code::NoReachableAuthority)
+    }
+}
+
+/// SERVFAIL with an extended error for the query of `job`.
+fn failure(job: &Job, code: Code) -> Vec<u8> {
+    let query = &job.message;
+    let mut answer = query.clone();
+    // Room for the OPT record, which is longer than the shortest one of a query.
+    answer.resize(query.len() + 32, 0);
+    let octets = fail(&mut answer, query.len(), job.step, code);
+    answer.truncate(octets);
+    answer
+}
+
+/// Overwrites the query or unfinished answer in `buffer[..length]` with SERVFAIL and an extended
+/// error; the octets of the answer.
+fn fail(buffer: &mut [u8], length: usize, step: Reply, code: Code) -> usize {
+    let query = buffer.get(..length).unwrap_or_default();
+    let question = question_end(query);
+    let edns = match step {
+        Reply::Alias { has_edns, .. } => has_edns,
+        _ => question.is_some_and(|end| has_opt(query, end)),
+    };
+    let end = question.unwrap_or(12);
+    let [_, _, flags, rcode, counts @ ..] = buffer else {
+        return 0;
+    };
+    // The opcode and RD are echoed; QR is set (RFC 1035 §4.1.1). CD is echoed, RCODE is 2.
+    *flags = (*flags & 0x79) | 0x80;
+    let recursion_available = match step {
+        Reply::Forward => 0x80,
+        Reply::Alias { .. } => *rcode & 0x80,
+        _ => 0,
+    };
+    *rcode = recursion_available | (*rcode & 0x10) | 2;
+    let opt: [u8; 17] = {
+        let [high, low] = (code as u16).to_be_bytes();
+        // Root, type 41, 1,232 octets, no flags, one option of two octets (RFC 6891 §6.1.2,
+        // RFC 8914 §2).
+        [
+            0, 0, 41, 0x04, 0xd0, 0, 0, 0, 0, 0, 6, 0, 15, 0, 2, high, low,
+        ]
+    };
+    let questions = u8::from(question.is_some());
+    let header = [0, questions, 0, 0, 0, 0, 0, u8::from(edns)];
+    for (octet, value) in counts.iter_mut().zip(header) {
+        *octet = value;
+    }
+    match buffer.get_mut(end..end + opt.len()) {
+        Some(place) if edns => {
+            place.copy_from_slice(&opt);
+            end + opt.len()
+        }
+        _ => end,
+    }
+}
+
+/// Where the one question ends, unless the query is malformed.
+fn question_end(query: &[u8]) -> Option<usize> {
+    if query.get(4..6)? != [0, 1] {
+        return None;
+    }
+    let mut at = 12;
+    loop {
+        match usize::from(*query.get(at)?) {
+            0 => break,
+            label @ 1..=63 => at += 1 + label,
+            _ => return None,
+        }
+    }
+    let end = at + 5;
+    (end <= query.len()).then_some(end)
+}
+
+/// Whether the only record after the question is an OPT record.
+fn has_opt(query: &[u8], question_end: usize) -> bool {
+    let counts = query.get(6..12);
+    let record = query.get(question_end..question_end + 3);
+    counts == Some(&[0, 0, 0, 0, 0, 1]) && record == Some(&[0, 0, 41])
+}

@@ -1,0 +1,385 @@
+//! DNS over TCP: length-prefixed messages, any number on a connection (RFC 7766).
+//!
+//! Owns framing, time-outs and the number of connections; what the answer is comes from the same
+//! [`Handler`] as for datagrams. An answer that may wait for a recursor lets later ones pass (§6.2.1.1).
+//!
+//! **Invariants**: a connection holds no more than one incomplete query and [`FLUSH_OCTETS`] plus
+//! one answer; a peer that stalls, in either direction, is closed within the limits of `Config`.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::future::{BoxFuture, FutureExt as _};
+use futures_util::stream::FuturesUnordered;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout, timeout_at};
+use tokio_util::sync::CancellationToken;
+
+use herald_base::clock;
+use herald_base::conn_limit::{Clients, Place};
+use herald_base::log::OncePerAddress;
+use herald_base::task::Tasks;
+
+use super::config::TcpLimits;
+use super::counters::{Count, Counters, Row};
+use super::desk::Desks;
+use super::slow::{Return, Slow};
+use super::udp::batch::OCTETS_MAX;
+use crate::handler::{Handler, ReceivedQuery, Reply, Transport};
+use crate::wire::encode::rtype;
+use crate::wire::question::HEADER_OCTETS;
+
+/// Answers are written once they take this much, or when no further query is at hand.
+const FLUSH_OCTETS: usize = 16 * 1024;
+
+/// Octets read at a time; most queries fit many times over.
+const READ_OCTETS: usize = 2 * 1024;
+
+/// Longest time for which a query holds up those behind it. A static alias may wait for a recursor.
+const IN_ORDER_WAIT: Duration = Duration::from_millis(250);
+
+/// How long accepting rests after an error: descriptors are short, and others shall free some.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// The state that all connections share.
+pub(crate) struct Server<H> {
+    desks: Arc<Desks<H>>,
+    limits: TcpLimits,
+    clients: Arc<Clients>,
+    refusal_log: OncePerAddress,
+    slow: Slow,
+    counters: Arc<Counters>,
+    stopping: CancellationToken,
+}
+
+/// One connection.
+struct Connection<H> {
+    server: Arc<Server<H>>,
+    stream: TcpStream,
+    peer: SocketAddr,
+    incoming: Vec<u8>,
+    outgoing: Vec<u8>,
+    /// Answers that may wait for a recursor, with the times of their queries. The slow path bounds them.
+    pending: FuturesUnordered<BoxFuture<'static, (Option<Vec<u8>>, Instant)>>,
+}
+
+/// The connection's step after the handler has seen a query.
+enum Next {
+    /// The message was no query.
+    Nothing,
+    Answered,
+    /// The slow path answers, before the next query is looked at unless that takes [`IN_ORDER_WAIT`].
+    Wait(oneshot::Receiver<Vec<u8>>),
+    /// The slow path answers, and later queries may pass.
+    Defer(oneshot::Receiver<Vec<u8>>),
+    /// The primary answers this query, with any number of messages.
+    Transfer(Vec<u8>),
+}
+
+/// A reason to close the connection; the peer is not told.
+#[derive(Debug, thiserror::Error)]
+enum CloseReason {
+    #[error("the peer closed, or failed: {0}")]
+    Peer(#[from] io::Error),
+    #[error("the peer stalled")]
+    Stalled,
+    #[error("a message of {0} octets is no query")]
+    Runt(usize),
+    #[error("the agent stops")]
+    Stopping,
+}
+
+impl<H: Handler> Server<H> {
+    /// Connections that are answered at `desks`.
+    pub(crate) fn new(
+        limits: TcpLimits,
+        desks: Arc<Desks<H>>,
+        slow: Slow,
+        counters: Arc<Counters>,
+        tasks: &Tasks,
+    ) -> Arc<Self> {
+        let of_client_max = AtomicUsize::new(limits.client_connections_max);
+        Arc::new(Self {
+            desks,
+            clients: Clients::new(limits.connections_max, Arc::new(of_client_max)),
+            refusal_log: OncePerAddress::default(),
+            limits,
+            slow,
+            counters,
+            stopping: tasks.stopping(),
+        })
+    }
+
+    /// Accepts until the agent stops.
+    pub(crate) async fn accept(self: Arc<Self>, listener: TcpListener, tasks: Tasks) {
+        loop {
+            match listener.accept().await {
+                Ok((stream, peer)) => self.admit(stream, peer, &tasks),
+                Err(error) => {
+                    self.counters.accept_errors.inc();
+                    tracing::warn!(%error, "cannot accept DNS connections");
+                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                }
+            }
+        }
+    }
+
+    fn admit(self: &Arc<Self>, stream: TcpStream, peer: SocketAddr, tasks: &Tasks) {
+        let Ok(place) = self.clients.enter(peer.ip()) else {
+            self.counters.turned_away.inc();
+            if self.refusal_log.is_due(peer.ip()) {
+                tracing::warn!(client = %peer.ip(), "refused a DNS connection: too many are open");
+            }
+            return;
+        };
+        let connection = Connection {
+            server: Arc::clone(self),
+            stream,
+            peer,
+            incoming: Vec::new(),
+            outgoing: Vec::new(),
+            pending: FuturesUnordered::new(),
+        };
+        // The connection sees the stop signal itself, and finishes the answers it has begun.
+        tasks.spawn_draining(connection.run(place));
+    }
+}
+
+impl<H: Handler> Connection<H> {
+    async fn run(mut self, _place: Place) {
+        let server = Arc::clone(&self.server);
+        server.counters.connections.inc();
+        // Answers go out whole, so there is nothing to wait for.
+        let _ = self.stream.set_nodelay(true);
+        let Err(closed) = self.serve().await;
+        // A client that has only stopped sending still waits for its answers. After a failed write, the
+        // stream may end within a message.
+        while self.outgoing.is_empty()
+            && let Some((answer, start)) = self.pending.next().await
+        {
+            self.push(answer.as_deref(), start);
+            if self.flush().await.is_err() {
+                break;
+            }
+        }
+        tracing::trace!(peer = %self.peer, %closed, "DNS connection closed");
+        server.counters.connections.dec();
+    }
+
+    async fn serve(&mut self) -> Result<std::convert::Infallible, CloseReason> {
+        let limits = self.server.limits.clone();
+        // When the connection has been idle for too long.
+        let mut until = clock::now() + limits.first_octet;
+        loop {
+            self.read(until).await?;
+            let mut whole = clock::now() + limits.message;
+            // An idle connection holds no memory, one with part of a message has until `whole`.
+            while !self.incoming.is_empty() {
+                let before = self.incoming.len();
+                if self.answer_complete().await? {
+                    until = clock::now() + limits.idle;
+                }
+                if self.incoming.len() < before {
+                    // What is left belongs to a later message, with a time of its own.
+                    whole = clock::now() + limits.message;
+                }
+                if self.incoming.is_empty() {
+                    break;
+                }
+                self.read(whole).await?;
+            }
+            self.incoming = Vec::new();
+        }
+    }
+
+    /// Reads some octets, and sends the pending answers that arrive meanwhile.
+    async fn read(&mut self, until: Instant) -> Result<(), CloseReason> {
+        let missing = missing(&self.incoming).max(1);
+        self.incoming
+            .reserve(missing.clamp(READ_OCTETS, OCTETS_MAX));
+        loop {
+            let read = timeout_at(until, self.stream.read_buf(&mut self.incoming));
+            let (answer, start) = tokio::select! {
+                biased;
+                () = self.server.stopping.cancelled() => return Err(CloseReason::Stopping),
+                Some(arrived) = self.pending.next() => arrived,
+                read = read => return match read {
+                    Ok(Ok(0)) => Err(CloseReason::Peer(io::ErrorKind::UnexpectedEof.into())),
+                    Ok(Ok(_)) => Ok(()),
+                    Ok(Err(error)) => Err(error.into()),
+                    Err(_) => Err(CloseReason::Stalled),
+                },
+            };
+            self.push(answer.as_deref(), start);
+            self.flush().await?;
+        }
+    }
+
+    /// Answers every complete message at hand and keeps the rest; whether there was an answer.
+    async fn answer_complete(&mut self) -> Result<bool, CloseReason> {
+        let mut answered = false;
+        let mut at = 0;
+        let outcome = loop {
+            let rest = self.incoming.get(at..).unwrap_or_default();
+            let Some(query) = message(rest) else {
+                break Ok(());
+            };
+            let length = query.len();
+            if length < HEADER_OCTETS {
+                break Err(CloseReason::Runt(length));
+            }
+            let range = at + 2..at + 2 + length;
+            at = range.end;
+            answered |= self.answer(range).await?;
+            if self.outgoing.len() >= FLUSH_OCTETS {
+                self.flush().await?;
+            }
+        };
+        self.incoming.drain(..at);
+        self.flush().await?;
+        outcome.map(|()| answered)
+    }
+
+    /// Answers one query, which stands in `incoming`; whether it has or will have an answer.
+    async fn answer(&mut self, range: std::ops::Range<usize>) -> Result<bool, CloseReason> {
+        let server = Arc::clone(&self.server);
+        let row = &server.counters.tcp;
+        let start = clock::now();
+        row.received.add_shared(1);
+        let query = self.incoming.get(range).unwrap_or_default();
+        let received = ReceivedQuery {
+            length: query.len(),
+            transport: Transport::Tcp,
+            source: self.peer,
+        };
+        let next = server.desks.with(query, |handler, buffer| {
+            let reply = handler.handle(&received, buffer);
+            let asked = handler.asked();
+            row.asked(asked, Count::add_shared);
+            let octets = match reply {
+                Reply::Send(octets) => octets,
+                Reply::Drop => {
+                    row.dropped.add_shared(1);
+                    return Next::Nothing;
+                }
+                Reply::Transfer => return Next::Transfer(query.to_vec()),
+                Reply::Slow | Reply::Forward | Reply::Alias { .. } => {
+                    row.slow.add_shared(1);
+                    let (sender, answer) = oneshot::channel();
+                    match server
+                        .slow
+                        .hand_over(reply, &received, buffer, || Return::Connection(sender))
+                    {
+                        // A client agent learns only on the slow path that a reverse name is unknown.
+                        0 if reply == Reply::Slow && asked.qtype != Some(rtype::PTR) => {
+                            return Next::Wait(answer);
+                        }
+                        0 => return Next::Defer(answer),
+                        octets => octets,
+                    }
+                }
+            };
+            push(
+                &mut self.outgoing,
+                buffer.get(..octets).unwrap_or_default(),
+                row,
+                start,
+            );
+            Next::Answered
+        });
+        match next {
+            Next::Nothing => return Ok(false),
+            Next::Transfer(query) => self.transfer(&query, &received, start).await?,
+            Next::Answered => {}
+            Next::Wait(mut answer) => match timeout(IN_ORDER_WAIT, &mut answer).await {
+                Ok(answer) => self.push(answer.ok().as_deref(), start),
+                Err(_) => self.defer(answer, start),
+            },
+            Next::Defer(answer) => self.defer(answer, start),
+        }
+        Ok(true)
+    }
+
+    /// Has an answer sent whenever it arrives (RFC 7766 §7).
+    fn defer(&mut self, answer: oneshot::Receiver<Vec<u8>>, start: Instant) {
+        self.pending
+            .push(answer.map(move |it| (it.ok(), start)).boxed());
+    }
+
+    /// Sends the messages of a zone transfer as the peer takes them. They count as one answer.
+    async fn transfer(
+        &mut self,
+        query: &[u8],
+        received: &ReceivedQuery,
+        start: Instant,
+    ) -> Result<(), CloseReason> {
+        let server = Arc::clone(&self.server);
+        let send = async {
+            let mut messages = server.slow.help.transfer(query, received).await;
+            self.push(messages.recv().await.as_deref(), start);
+            self.flush().await?;
+            while let Some(message) = messages.recv().await {
+                frame(&mut self.outgoing, &message);
+                self.flush().await?;
+            }
+            Ok(())
+        };
+        server
+            .stopping
+            .run_until_cancelled(send)
+            .await
+            .unwrap_or(Err(CloseReason::Stopping))
+    }
+
+    /// Appends the slow path's answer to a query that arrived at `start`.
+    fn push(&mut self, answer: Option<&[u8]>, start: Instant) {
+        if let Some(answer) = answer {
+            push(&mut self.outgoing, answer, &self.server.counters.tcp, start);
+        }
+    }
+
+    async fn flush(&mut self) -> Result<(), CloseReason> {
+        if self.outgoing.is_empty() {
+            return Ok(());
+        }
+        let write = self.stream.write_all(&self.outgoing);
+        let written = timeout(self.server.limits.write, write).await;
+        written.map_err(|_| CloseReason::Stalled)??;
+        self.outgoing = Vec::new();
+        Ok(())
+    }
+}
+
+/// The first message of `octets`, once it is complete.
+fn message(octets: &[u8]) -> Option<&[u8]> {
+    let (length, rest) = octets.split_first_chunk()?;
+    rest.get(..usize::from(u16::from_be_bytes(*length)))
+}
+
+/// Octets that the first message lacks.
+fn missing(octets: &[u8]) -> usize {
+    match octets.split_first_chunk() {
+        Some((length, rest)) => usize::from(u16::from_be_bytes(*length)).saturating_sub(rest.len()),
+        None => 2 - octets.len(),
+    }
+}
+
+/// Appends an answer, and counts it.
+fn push(outgoing: &mut Vec<u8>, answer: &[u8], row: &Row, start: Instant) {
+    frame(outgoing, answer);
+    row.answer(answer, clock::now() - start, Count::add_shared);
+}
+
+/// Appends a message with its length.
+fn frame(outgoing: &mut Vec<u8>, message: &[u8]) {
+    if let Ok(length) = u16::try_from(message.len()) {
+        outgoing.extend_from_slice(&length.to_be_bytes());
+        outgoing.extend_from_slice(message);
+    }
+}

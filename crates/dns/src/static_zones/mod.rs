@@ -1,0 +1,197 @@
+//! Static zones: RFC 1035 §5 master files, loaded at start and served on the slow path.
+//!
+//! A directory holds a file for each zone, `<origin>.zone`. `entries` cuts a file into directives and
+//! records, `records` parses those, and `zone` looks names up.
+//!
+//! **Invariant**: what the parser cannot digest is refused before or while it parses; a bad file
+//! is an error at start and never a panic.
+
+use std::collections::HashMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::sync::Arc;
+
+use hickory_proto::op::{Edns, Message, Query};
+use hickory_proto::rr::{Name, RecordType};
+
+use super::handler::{ReceivedQuery, Reply};
+use crate::config::settings::{Home, Settings};
+use crate::wire::response;
+use entries::Refusal;
+use zone::Zone;
+
+mod entries;
+mod records;
+#[cfg(test)]
+mod tests;
+mod zone;
+
+/// Ending of a zone file's name.
+const EXTENSION: &str = "zone";
+
+/// Longest file.
+const FILE_OCTETS_MAX: u64 = 64 * 1024 * 1024;
+
+/// The loaded zones. Clones share them.
+#[derive(Clone, derive_more::Debug, Default)]
+pub struct StaticZones {
+    #[debug(skip)]
+    zones: Arc<HashMap<Name, Zone>>,
+    origins: Vec<String>,
+}
+
+/// Why zones were not loaded. Nothing of the directory is served then.
+#[derive(Debug, thiserror::Error)]
+pub enum ZonesError {
+    /// The directory or a file cannot be read.
+    #[error("cannot read zones in {path}: {source}", path = .path.display())]
+    Read {
+        /// The directory or file.
+        path: PathBuf,
+        /// Why.
+        #[source]
+        source: io::Error,
+    },
+    /// A file is not a zone.
+    #[error("bad zone file {path}{line}: {reason}", path = .path.display(),
+        line = .line.map(|line| format!(":{line}")).unwrap_or_default())]
+    Bad {
+        /// The file.
+        path: PathBuf,
+        /// The line at fault, counted from 1; none if the whole file is at fault.
+        line: Option<usize>,
+        /// What is wrong with it.
+        reason: String,
+    },
+}
+
+impl StaticZones {
+    /// No zones.
+    pub fn none() -> Self {
+        Self::default()
+    }
+
+    /// Loads every `<origin>.zone` of `directory`; other files are left alone. Reads files, so
+    /// not for async code.
+    ///
+    /// # Errors
+    /// The directory or a zone file cannot be read, or a zone file is malformed: it names file,
+    /// line and reason.
+    pub fn load(directory: &Path) -> Result<Self, ZonesError> {
+        let mut paths = Vec::new();
+        for entry in std::fs::read_dir(directory).map_err(unreadable(directory))? {
+            let path = entry.map_err(unreadable(directory))?.path();
+            if path
+                .extension()
+                .is_some_and(|extension| extension == EXTENSION)
+            {
+                paths.push(path);
+            }
+        }
+        paths.sort();
+        let mut zones = HashMap::new();
+        let mut origins = Vec::new();
+        for path in paths {
+            let (origin, zone) = read(&path)?;
+            origins.push(origin.to_ascii());
+            zones.insert(origin, zone);
+        }
+        Ok(Self {
+            zones: Arc::new(zones),
+            origins,
+        })
+    }
+
+    /// Names of the zones, fully qualified and in lower case, like `example.`: what goes to
+    /// `slow_zones` of the answers' settings.
+    pub fn origins(&self) -> &[String] {
+        &self.origins
+    }
+
+    /// Answers `query`, and returns the next step with its message. `None` if the name is not of a
+    /// static zone, or the query is malformed.
+    pub fn answer(
+        &self,
+        query: &[u8],
+        received: &ReceivedQuery,
+        settings: &Settings,
+    ) -> Option<(Reply, Vec<u8>)> {
+        if self.zones.is_empty() {
+            return None;
+        }
+        let (parsed, client) = (Message::from_vec(query).ok()?, received.source.ip());
+        let question = parsed.queries.first()?;
+        // The catalog's domain may lie within a static zone.
+        if !matches!(response::home(&question.name, settings), Home::Slow) {
+            return None;
+        }
+        let found = self.lookup(question)?;
+        // A stub resolver cannot follow a referral (RFC 1034 §4.3.1).
+        if response::is_referral(&found)
+            && parsed.recursion_desired
+            && settings.recurses_for(client)
+        {
+            return Some((Reply::Forward, query.to_vec()));
+        }
+        let is_alias = response::has_type(&found.answers, RecordType::CNAME);
+        let answer = response::to_query(&parsed, found, client, settings);
+        let accepted = parsed.edns.as_ref().map(Edns::max_payload);
+        let octets_max = received.answer_max(accepted, settings);
+        if is_alias && response::follows_aliases(question.query_type) {
+            let bytes = answer.to_vec().ok()?;
+            let step = Reply::Alias {
+                octets: bytes.len().try_into().ok()?,
+                octets_max,
+                has_edns: accepted.is_some(),
+            };
+            return Some((step, bytes));
+        }
+        let bytes = response::encode(answer, octets_max, true, settings)?;
+        Some((Reply::Send(bytes.len()), bytes))
+    }
+
+    /// Looks `question` up in the longest zone that has its name.
+    pub(super) fn lookup(&self, question: &Query) -> Option<Message> {
+        let (name, query_type) = (&question.name, question.query_type);
+        let depths = (0..=name.iter().count()).rev();
+        let mut zones = depths.filter_map(|depth| self.zones.get(&name.trim_to(depth)));
+        let longest = zones.next()?;
+        // RFC 4035 §3.1.4.1: the DS records of a zone are in its parent.
+        let parent = zones.find(|zone| query_type == RecordType::DS && zone.delegates(name));
+        Some(parent.unwrap_or(longest).lookup(name, query_type))
+    }
+}
+
+/// Reads the zone that the file at `path` is named after.
+fn read(path: &Path) -> Result<(Name, Zone), ZonesError> {
+    let bad = |Refusal { line, reason }| ZonesError::Bad {
+        path: path.to_owned(),
+        line,
+        reason,
+    };
+    let octets = std::fs::metadata(path).map_err(unreadable(path))?.len();
+    if octets > FILE_OCTETS_MAX {
+        let reason = format!("{octets} octets long, at most {FILE_OCTETS_MAX} are read");
+        return Err(bad(Refusal::of_file(reason)));
+    }
+    let origin = origin_of(path).map_err(Refusal::of_file).map_err(bad)?;
+    let file = std::fs::read(path).map_err(unreadable(path))?;
+    let zone = records::read(&origin, &file).map_err(bad)?;
+    Ok((origin, zone))
+}
+
+fn origin_of(path: &Path) -> Result<Name, String> {
+    let stem = path.file_stem().and_then(|stem| stem.to_str());
+    let stem = stem.ok_or("its name is not text")?;
+    let mut origin = Name::from_str(stem)
+        .map_err(|error| format!("{stem:?} is not a domain name: {error}"))?
+        .to_lowercase();
+    origin.set_fqdn(true);
+    Ok(origin)
+}
+
+fn unreadable(path: &Path) -> impl FnOnce(io::Error) -> ZonesError {
+    let path = path.to_owned();
+    move |source| ZonesError::Read { path, source }
+}

@@ -1,0 +1,150 @@
+//! One static zone, and the lookup of a name in it (RFC 1034 §4.3.2, RFC 2308, RFC 4592).
+//!
+//! A CNAME ends a lookup here. `aliases` follows it, wherever its target is.
+
+use std::collections::HashMap;
+
+use hickory_proto::op::{Message, OpCode, ResponseCode};
+use hickory_proto::rr::{Name, RData, Record, RecordType};
+
+use crate::wire::response::{has_type, shuffle_addresses};
+
+/// The records of one zone.
+///
+/// **Invariant**: every name between a record and the apex is in `nodes`, if only without records.
+#[derive(Debug)]
+pub(super) struct Zone {
+    apex: Name,
+    nodes: HashMap<Name, Vec<Record>>,
+}
+
+/// The end of the way from the apex down to a name.
+enum Match<'a> {
+    /// The records of the name, or of the wildcard that stands for it.
+    Node(&'a [Record]),
+    /// The records at the zone cut at or above it.
+    Delegation(&'a [Record]),
+    Missing,
+}
+
+impl Zone {
+    /// Indexes `records`, which are all at or below `apex`.
+    pub(super) fn new(apex: Name, records: impl Iterator<Item = Record>) -> Self {
+        let mut nodes = HashMap::<Name, Vec<Record>>::new();
+        for record in records {
+            for depth in apex.iter().count()..record.name.iter().count() {
+                nodes.entry(record.name.trim_to(depth)).or_default();
+            }
+            let node = nodes.entry(record.name.clone()).or_default();
+            // Most names have one record, and a vector would reserve four.
+            node.reserve_exact(1);
+            node.push(record);
+        }
+        Self { apex, nodes }
+    }
+
+    /// Returns the SOA record with the TTL of a negative answer (RFC 2308 §3).
+    fn negative_soa(&self) -> Option<Record> {
+        self.node(&self.apex).iter().find_map(|record| {
+            let RData::SOA(soa) = &record.data else {
+                return None;
+            };
+            let mut record = record.clone();
+            record.ttl = record.ttl.min(soa.minimum);
+            Some(record)
+        })
+    }
+
+    /// Whether `name` has NS records here.
+    pub(super) fn delegates(&self, name: &Name) -> bool {
+        has_type(self.node(name), RecordType::NS)
+    }
+
+    /// Looks up a name at or below the apex. The result has the RCODE, AA and the three sections.
+    pub(super) fn lookup(&self, name: &Name, query_type: RecordType) -> Message {
+        let mut found = Message::response(0, OpCode::Query);
+        found.metadata.authoritative = true;
+        match self.find(name, query_type) {
+            Match::Missing => found.metadata.response_code = ResponseCode::NXDomain,
+            Match::Node(node) if query_type == RecordType::ANY => found.answers = node.to_vec(),
+            Match::Node(node) if has_type(node, RecordType::CNAME) => found.answers = node.to_vec(),
+            Match::Node(node) => found.answers = record_set(node, query_type),
+            Match::Delegation(node) => {
+                found.metadata.authoritative = false;
+                found.authorities = record_set(node, RecordType::NS);
+            }
+        }
+        // RFC 4592 §3.3.1: the records of a wildcard get the name that was asked.
+        for record in &mut found.answers {
+            record.name = name.clone();
+        }
+        shuffle_addresses(&mut found.answers);
+        if found.answers.is_empty() && found.authoritative {
+            found.authorities.extend(self.negative_soa());
+        }
+        found.additionals = self.target_addresses(&found);
+        found
+    }
+
+    #[cfg(test)]
+    pub(super) fn records(&self) -> impl Iterator<Item = &Record> {
+        self.nodes.values().flatten()
+    }
+
+    fn node(&self, name: &Name) -> &[Record] {
+        self.nodes.get(name).map_or(&[], Vec::as_slice)
+    }
+
+    fn find(&self, name: &Name, query_type: RecordType) -> Match<'_> {
+        let labels = name.iter().count();
+        for depth in self.apex.iter().count() + 1..=labels {
+            let ancestor = name.trim_to(depth);
+            let Some(node) = self.nodes.get(&ancestor) else {
+                // RFC 4592 §3.3.1: only the wildcard of the closest existing ancestor counts.
+                let wildcard = self.nodes.get(&ancestor.into_wildcard());
+                return wildcard.map_or(Match::Missing, |node| Match::Node(node));
+            };
+            // RFC 4035 §3.1.4.1: the DS records of a zone cut belong to the parent.
+            let asks_parent = depth == labels && query_type == RecordType::DS;
+            if has_type(node, RecordType::NS) && !asks_parent {
+                return Match::Delegation(node);
+            }
+        }
+        Match::Node(self.node(name))
+    }
+
+    /// Collects this zone's addresses of the hosts that the NS, MX and SRV records of `found` name.
+    fn target_addresses(&self, found: &Message) -> Vec<Record> {
+        let mut addresses: Vec<Record> = Vec::new();
+        for record in found.answers.iter().chain(&found.authorities) {
+            let target = match &record.data {
+                RData::NS(server) => &server.0,
+                RData::MX(mail) => &mail.exchange,
+                RData::SRV(service) => &service.target,
+                _ => continue,
+            };
+            if !self.apex.zone_of(target) || addresses.iter().any(|it| it.name == *target) {
+                continue;
+            }
+            let node = match self.find(target, RecordType::A) {
+                Match::Node(node) => node,
+                // Data below a zone cut is glue, which is only for finding name servers.
+                Match::Delegation(_) if record.record_type() == RecordType::NS => self.node(target),
+                Match::Delegation(_) | Match::Missing => continue,
+            };
+            for record_type in [RecordType::A, RecordType::AAAA] {
+                let set = record_set(node, record_type).into_iter();
+                addresses.extend(set.map(|it| Record::from_rdata(target.clone(), it.ttl, it.data)));
+            }
+        }
+        addresses
+    }
+}
+
+/// Copies the records of one type. They all get the lowest TTL among them (RFC 2181 §5.2).
+fn record_set(node: &[Record], record_type: RecordType) -> Vec<Record> {
+    let set = || node.iter().filter(|it| it.record_type() == record_type);
+    let ttl = set().map(|it| it.ttl).min().unwrap_or(0);
+    let copy = |it: &Record| Record::from_rdata(it.name.clone(), ttl, it.data.clone());
+    set().map(copy).collect()
+}

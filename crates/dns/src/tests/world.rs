@@ -1,0 +1,462 @@
+//! A catalog, a responder, and a reader of replies that is not herald's own.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use hickory_proto::op::{Message, ResponseCode};
+use hickory_proto::rr::{RData, Record, RecordType};
+use prometheus_client::metrics::counter::Counter;
+
+use herald_store::catalog::{Deregistration, Operation, Registration};
+use herald_store::zone::{Serial, Version};
+use herald_store::{Command, Outcome, Writer, open_server};
+use herald_types::{
+    Address, Check, CheckType, Index, Meta, Node, Service, Status, TaggedAddress, Weights,
+};
+
+use crate::{
+    Freshness, Handler, Options, ReceivedQuery, Reply, Responder, Settings, Sources, Transport,
+    UpstreamFacts,
+};
+
+/// Octets of the buffer that the engine hands over.
+pub(crate) const BUFFER_OCTETS: usize = 65_535;
+
+/// A server with its catalog.
+pub(crate) struct World {
+    writer: Writer,
+    pub(crate) sources: Sources,
+    pub(crate) responder: Responder,
+    options: Options,
+    buffer: Vec<u8>,
+}
+
+/// A query to be asked.
+#[derive(Clone, Debug)]
+pub(crate) struct Ask {
+    pub(crate) name: String,
+    pub(crate) qtype: u16,
+    pub(crate) class: u16,
+    pub(crate) transport: Transport,
+    /// Size in the OPT record; `None` leaves it out.
+    pub(crate) edns: Option<u16>,
+    /// Options of the OPT record.
+    pub(crate) options: Vec<u8>,
+    pub(crate) version: u8,
+}
+
+/// A query over UDP with room for 1232 octets.
+pub(crate) fn ask(name: &str, qtype: &str) -> Ask {
+    let qtype = match qtype {
+        "IXFR" => RecordType::Unknown(251),
+        known => known.parse().unwrap(),
+    };
+    Ask {
+        name: name.to_owned(),
+        qtype: qtype.into(),
+        class: 1,
+        transport: Transport::Udp,
+        edns: Some(1232),
+        options: Vec::new(),
+        version: 0,
+    }
+}
+
+/// A dotted name in wire format; `\.` is a dot inside a label.
+pub(crate) fn wire(name: &str) -> Vec<u8> {
+    let mut octets = Vec::new();
+    let escaped = name.trim_end_matches('.').replace("\\.", "\u{1}");
+    for label in escaped.split('.').filter(|label| !label.is_empty()) {
+        octets.push(u8::try_from(label.len()).unwrap());
+        octets.extend(label.bytes().map(|o| if o == 1 { b'.' } else { o }));
+    }
+    octets.push(0);
+    octets
+}
+
+impl Ask {
+    /// Without EDNS: 512 octets and few answers.
+    pub(crate) fn plain(mut self) -> Self {
+        self.edns = None;
+        self
+    }
+
+    /// With this EDNS size.
+    pub(crate) fn size(mut self, octets: u16) -> Self {
+        self.edns = Some(octets);
+        self
+    }
+
+    /// Over TCP.
+    pub(crate) fn tcp(mut self) -> Self {
+        self.transport = Transport::Tcp;
+        self
+    }
+
+    /// The octets of the query.
+    pub(crate) fn octets(&self) -> Vec<u8> {
+        let mut packet = b"\x12\x34\x01\0\0\x01\0\0\0\0\0\0".to_vec();
+        packet.extend(wire(&self.name));
+        packet.extend(self.qtype.to_be_bytes());
+        packet.extend(self.class.to_be_bytes());
+        if let Some(size) = self.edns {
+            packet[11] = 1;
+            packet.extend([0, 0, 41]);
+            packet.extend(size.to_be_bytes());
+            packet.extend([0, self.version, 0x80, 0]);
+            packet.extend(u16::try_from(self.options.len()).unwrap().to_be_bytes());
+            packet.extend(&self.options);
+        }
+        packet
+    }
+}
+
+/// A reply read back.
+#[derive(Debug)]
+pub(crate) struct Answer {
+    pub(crate) message: Message,
+    pub(crate) octets: Vec<u8>,
+}
+
+impl Answer {
+    /// Reads octets back, which must be well-formed to the last one.
+    pub(crate) fn read(octets: &[u8]) -> Self {
+        let message =
+            Message::from_vec(octets).unwrap_or_else(|error| panic!("{error} in {octets:02x?}"));
+        Self {
+            message,
+            octets: octets.to_vec(),
+        }
+    }
+
+    pub(crate) fn rcode(&self) -> ResponseCode {
+        self.message.metadata.response_code
+    }
+
+    pub(crate) fn flag(&self, octet: usize, bit: u8) -> bool {
+        self.octets[octet] & bit != 0
+    }
+
+    pub(crate) fn is_authoritative(&self) -> bool {
+        self.flag(2, 0x04)
+    }
+
+    pub(crate) fn is_truncated(&self) -> bool {
+        self.flag(2, 0x02)
+    }
+
+    /// `owner TYPE data` of each answer, sorted.
+    pub(crate) fn answers(&self) -> Vec<String> {
+        sorted(&self.message.answers)
+    }
+
+    pub(crate) fn additionals(&self) -> Vec<String> {
+        sorted(&self.message.additionals)
+    }
+
+    pub(crate) fn authorities(&self) -> Vec<String> {
+        sorted(&self.message.authorities)
+    }
+
+    /// The owner of the SOA in authority.
+    pub(crate) fn soa_owner(&self) -> Option<String> {
+        let is_soa = |record: &&Record| matches!(record.data, RData::SOA(_));
+        let soa = self.message.authorities.iter().find(is_soa);
+        soa.map(|record| record.name.to_string())
+    }
+
+    /// NOERROR without answers, with the SOA of RFC 2308.
+    pub(crate) fn is_nodata(&self) -> bool {
+        self.rcode() == ResponseCode::NoError
+            && self.message.answers.is_empty()
+            && self.soa_owner().is_some()
+            && self.is_authoritative()
+    }
+
+    /// NXDOMAIN with the SOA of RFC 2308.
+    pub(crate) fn is_nxdomain(&self) -> bool {
+        self.rcode() == ResponseCode::NXDomain
+            && self.message.answers.is_empty()
+            && self.soa_owner().is_some()
+            && self.is_authoritative()
+    }
+
+    /// Codes and texts of extended errors.
+    pub(crate) fn errors(&self) -> Vec<(u16, String)> {
+        let Some(edns) = &self.message.edns else {
+            return Vec::new();
+        };
+        let options = edns.options().as_ref().iter();
+        let errors = options.filter_map(|(code, option)| match (u16::from(*code), option) {
+            (15, hickory_proto::rr::rdata::opt::EdnsOption::Unknown(_, data)) => {
+                let code = u16::from_be_bytes([data[0], data[1]]);
+                Some((code, String::from_utf8(data[2..].to_vec()).unwrap()))
+            }
+            _ => None,
+        });
+        errors.collect()
+    }
+}
+
+fn sorted(records: &[Record]) -> Vec<String> {
+    let text =
+        |record: &Record| format!("{} {} {}", record.name, record.record_type(), record.data);
+    let mut texts: Vec<String> = records.iter().map(text).collect();
+    texts.sort();
+    texts
+}
+
+impl World {
+    pub(crate) fn new() -> Self {
+        Self::with(|_| {})
+    }
+
+    /// A server with other options than the defaults.
+    pub(crate) fn with(change: impl FnOnce(&mut Options)) -> Self {
+        let mut options = Options::new("dc1".parse().unwrap(), "n1".parse().unwrap());
+        change(&mut options);
+        let (writer, catalog) = open_server();
+        let settings = Settings::new(options.clone()).unwrap();
+        let sources = Sources {
+            datacenters: crate::Datacenters::default(),
+            catalog,
+            settings: Arc::new(ArcSwap::from_pointee(settings)),
+            freshness: Arc::new(Freshness::fresh()),
+            unencodable: Counter::default(),
+            reminders: None,
+        };
+        Self {
+            writer,
+            responder: Responder::new(sources.clone()),
+            sources,
+            options,
+            buffer: vec![0; BUFFER_OCTETS],
+        }
+    }
+
+    /// Reloads other options.
+    pub(crate) fn reload(&mut self, change: impl FnOnce(&mut Options)) {
+        change(&mut self.options);
+        let settings = Settings::new(self.options.clone()).unwrap();
+        self.sources.settings.store(Arc::new(settings));
+    }
+
+    pub(crate) fn apply(&mut self, operations: Vec<Operation>) {
+        let index = Index(self.writer.applied().0 + 1);
+        let command = Command::new(0, operations);
+        let outcomes = self.writer.apply(vec![(index, command)]).unwrap();
+        assert_eq!(outcomes, [Outcome::applied(index)]);
+    }
+
+    /// Publishes the zone with this server's settings, as a leader does.
+    pub(crate) fn publish_zone(&mut self, serial: u32) -> &mut Self {
+        let version = Version {
+            serial: Serial(serial),
+            settings: Arc::clone(self.sources.settings.load().transferred().unwrap()),
+        };
+        let command = Command::new(0, [herald_store::Operation::Zone(version)]);
+        self.writer
+            .apply(vec![(self.writer.applied().next(), command)])
+            .unwrap();
+        self
+    }
+
+    /// Registers a node.
+    pub(crate) fn node(&mut self, name: &str, address: &str) -> &mut Self {
+        self.node_with(name, address, |_| {})
+    }
+
+    pub(crate) fn node_with(
+        &mut self,
+        name: &str,
+        address: &str,
+        change: impl FnOnce(&mut Node),
+    ) -> &mut Self {
+        let mut node = Node {
+            id: None,
+            name: name.parse().unwrap(),
+            address: Address::from_text(address),
+            tagged_addresses: BTreeMap::new(),
+            meta: Meta::default(),
+        };
+        change(&mut node);
+        self.apply(vec![Operation::Register(Box::new(Registration {
+            node,
+            skip_node_update: false,
+            service: None,
+            checks: Vec::new(),
+        }))]);
+        self
+    }
+
+    /// Registers an instance on a node that is there. `id` is `<service>` or `<service>-<rest>`.
+    pub(crate) fn instance(
+        &mut self,
+        node: &str,
+        id: &str,
+        change: impl FnOnce(&mut Service),
+    ) -> &mut Self {
+        let name = id.split_once('-').map_or(id, |(name, _)| name);
+        let mut service = Service {
+            id: id.parse().unwrap(),
+            name: name.parse().unwrap(),
+            tags: Arc::new([]),
+            address: Address::None,
+            port: 80,
+            meta: Meta::default(),
+            weights: Weights::default(),
+            enable_tag_override: false,
+            tagged_addresses: None,
+            rest: None,
+        };
+        change(&mut service);
+        self.register(node, Some(service), Vec::new())
+    }
+
+    /// Sets a check of a node or of an instance on it.
+    pub(crate) fn check(
+        &mut self,
+        node: &str,
+        id: &str,
+        instance: Option<&str>,
+        status: Status,
+    ) -> &mut Self {
+        let check = Check {
+            id: id.parse().unwrap(),
+            name: "check".into(),
+            status,
+            notes: "".into(),
+            output: "".into(),
+            service_id: instance.map(|id| id.parse().unwrap()),
+            check_type: CheckType::Ttl,
+            definition: None,
+            rest: None,
+        };
+        self.register(node, None, vec![check])
+    }
+
+    fn register(&mut self, node: &str, service: Option<Service>, checks: Vec<Check>) -> &mut Self {
+        let node = Node {
+            id: None,
+            name: node.parse().unwrap(),
+            address: Address::None,
+            tagged_addresses: BTreeMap::new(),
+            meta: Meta::default(),
+        };
+        self.apply(vec![Operation::Register(Box::new(Registration {
+            node,
+            skip_node_update: true,
+            service,
+            checks,
+        }))]);
+        self
+    }
+
+    /// Removes an instance.
+    pub(crate) fn remove(&mut self, node: &str, id: &str) -> &mut Self {
+        let removal = Deregistration::Service(node.parse().unwrap(), id.parse().unwrap());
+        self.apply(vec![Operation::Deregister(removal)]);
+        self
+    }
+
+    /// Asks and reads the reply back.
+    pub(crate) fn ask(&mut self, ask: &Ask) -> Answer {
+        let octets = ask.octets();
+        let answer = self.ask_octets(&octets, ask.transport);
+        answer.unwrap_or_else(|reply| panic!("{reply:?} to {ask:?}"))
+    }
+
+    /// Asks from another address than loopback.
+    pub(crate) fn ask_from(&mut self, client: IpAddr, ask: &Ask) -> Answer {
+        let octets = ask.octets();
+        self.buffer[..octets.len()].copy_from_slice(&octets);
+        let received = ReceivedQuery {
+            source: (client, 5353).into(),
+            ..received(&octets, ask.transport)
+        };
+        let reply = self.responder.handle(&received, &mut self.buffer);
+        let Reply::Send(length) = reply else {
+            panic!("{reply:?} to {ask:?}");
+        };
+        Answer::read(&self.buffer[..length])
+    }
+
+    /// Asks with any octets; what is no reply is the error.
+    pub(crate) fn ask_octets(
+        &mut self,
+        octets: &[u8],
+        transport: Transport,
+    ) -> Result<Answer, Reply> {
+        self.raw(octets, transport).map(Answer::read)
+    }
+
+    /// Asks the slow path's way, when nobody is left to hand the query to.
+    pub(crate) fn ask_alone(&mut self, octets: &[u8]) -> Answer {
+        self.buffer[..octets.len()].copy_from_slice(octets);
+        let received = received(octets, Transport::Udp);
+        let reply =
+            self.responder
+                .handle_knowing(&received, &mut self.buffer, &UpstreamFacts::alone());
+        let Reply::Send(length) = reply else {
+            panic!("{reply:?}");
+        };
+        Answer::read(&self.buffer[..length])
+    }
+
+    /// Returns the next step that a worker chooses for a query from `client`.
+    pub(crate) fn step(&mut self, client: &str, ask: &Ask) -> Reply {
+        let octets = ask.octets();
+        self.buffer[..octets.len()].copy_from_slice(&octets);
+        let received = ReceivedQuery {
+            source: SocketAddr::new(client.parse().unwrap(), 5353),
+            ..received(&octets, ask.transport)
+        };
+        self.responder.handle(&received, &mut self.buffer)
+    }
+
+    /// The octets of a reply, or of the part of it that the worker writes.
+    pub(crate) fn raw(&mut self, octets: &[u8], transport: Transport) -> Result<&[u8], Reply> {
+        self.buffer[..octets.len()].copy_from_slice(octets);
+        let received = received(octets, transport);
+        match self.responder.handle(&received, &mut self.buffer) {
+            reply @ (Reply::Send(_) | Reply::Alias { .. }) => {
+                Ok(reply.message(&received, &self.buffer))
+            }
+            other => Err(other),
+        }
+    }
+}
+
+fn received(octets: &[u8], transport: Transport) -> ReceivedQuery {
+    ReceivedQuery {
+        length: octets.len(),
+        transport,
+        source: SocketAddr::from(([127, 0, 0, 1], 5353)),
+    }
+}
+
+/// Tags of an instance.
+pub(crate) fn tags(tags: &[&str]) -> Arc<[Arc<str>]> {
+    tags.iter().map(|tag| Arc::from(*tag)).collect()
+}
+
+/// A further address of an instance.
+pub(crate) fn tagged(service: &mut Service, label: &str, address: &str) {
+    let tagged = TaggedAddress {
+        address: Address::from_text(address),
+        port: service.port,
+    };
+    let all = service.tagged_addresses.get_or_insert_default();
+    all.insert(label.into(), tagged);
+}
+
+/// Metadata of one pair for each key.
+pub(crate) fn meta(pairs: &[(&str, &str)]) -> Meta {
+    Meta::from_pairs(
+        pairs
+            .iter()
+            .map(|(k, v)| ((*k).to_owned(), (*v).to_owned())),
+    )
+}

@@ -1,0 +1,195 @@
+//! Lists the records of a transfer: the whole zone, or its difference from an earlier serial.
+//!
+//! Records are made from the state when a transfer asks for them. Only a [`Summary`] is kept, since
+//! services share `addr` names: one leaves the zone with the last SRV record that names it.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::iter::once;
+use std::net::IpAddr;
+
+use itertools::{EitherOrBoth, Itertools as _};
+
+use herald_store::catalog::Catalog;
+use herald_store::zone::{Revision, Serial, Zone};
+use herald_types::ServiceName;
+
+use super::records::{Origin, Record, ServiceRecords};
+
+/// The zone of one published state.
+pub(super) struct Content<'a> {
+    pub(super) origin: &'a Origin,
+    pub(super) catalog: &'a Catalog,
+    pub(super) zone: &'a Zone,
+    pub(super) serial: Serial,
+}
+
+/// The records that went and came between two serials.
+#[derive(Debug, Default)]
+pub(super) struct Difference {
+    pub(super) removed: Vec<Record>,
+    pub(super) added: Vec<Record>,
+}
+
+/// The sizes and the SRV targets of all services at one serial.
+#[derive(Debug, Default)]
+pub(super) struct Summary {
+    serial: Option<Serial>,
+    services: BTreeMap<ServiceName, ServiceSummary>,
+    /// The number of services that name each address.
+    targets: HashMap<IpAddr, usize>,
+    records: usize,
+    /// Instances that the limit keeps out of the zone.
+    pub(super) left_out: usize,
+}
+
+#[derive(Debug, Default)]
+struct ServiceSummary {
+    targets: Box<[IpAddr]>,
+    records: usize,
+    left_out: usize,
+}
+
+impl Content<'_> {
+    /// Lists the zone between its two SOA records. It holds the records of one service at a time.
+    pub(super) fn whole(&self, targets: Vec<IpAddr>) -> impl Iterator<Item = Record> {
+        let origin = self.origin;
+        let nodes = self.catalog.nodes().flat_map(|it| origin.node(it.view()));
+        let services = self
+            .catalog
+            .services()
+            .flat_map(|it| self.service(&it.name).records);
+        let targets = targets.into_iter().flat_map(|ip| origin.address(ip));
+        once(origin.name_server())
+            .chain(nodes)
+            .chain(services)
+            .chain(targets)
+    }
+
+    /// Finds the difference from `serial`; `None` if that is unknown, or larger than the zone.
+    pub(super) fn difference(&self, serial: Serial, summary: &Summary) -> Option<Difference> {
+        let (revision, origin) = (self.zone.since(serial)?, self.origin);
+        let mut difference = Difference::default();
+        for (name, before) in revision.nodes() {
+            let now = self.catalog.node(name).map(|it| &**it.view());
+            let [old, new] =
+                [before, now].map(|it| it.map(|it| origin.node(it)).unwrap_or_default());
+            difference.add(old.into_iter().sorted(), new.into_iter().sorted());
+        }
+        // How many of the changed services named each address then, and how many do now.
+        let mut named = BTreeMap::<IpAddr, (usize, usize)>::new();
+        for name in revision.services() {
+            let (old, new) = self.service_then_and_now(name, &revision);
+            old.targets
+                .iter()
+                .for_each(|ip| named.entry(*ip).or_default().0 += 1);
+            new.targets
+                .iter()
+                .for_each(|ip| named.entry(*ip).or_default().1 += 1);
+            difference.add(old.records, new.records);
+        }
+        for (ip, (then, now)) in named {
+            let by_others = summary.targets.get(&ip).is_some_and(|all| *all > now);
+            match (by_others || then > 0, by_others || now > 0) {
+                (true, false) => difference.removed.extend(origin.address(ip)),
+                (false, true) => difference.added.extend(origin.address(ip)),
+                _ => {}
+            }
+        }
+        let whole = summary.records + summary.targets.len() + 2 * self.catalog.node_count();
+        (difference.removed.len() + difference.added.len() <= whole).then_some(difference)
+    }
+
+    fn service(&self, name: &ServiceName) -> ServiceRecords {
+        let instances = self.origin.settings.instances(self.catalog, name);
+        self.origin.service(name, &instances)
+    }
+
+    fn service_then_and_now(
+        &self,
+        name: &ServiceName,
+        revision: &Revision,
+    ) -> (ServiceRecords, ServiceRecords) {
+        let now = self.origin.settings.instances(self.catalog, name);
+        let then = revision.undo(name, &now);
+        (
+            self.origin.service(name, &then),
+            self.origin.service(name, &now),
+        )
+    }
+}
+
+impl Difference {
+    /// Adds the records that only one of two sorted lists has.
+    fn add(
+        &mut self,
+        old: impl IntoIterator<Item = Record>,
+        new: impl IntoIterator<Item = Record>,
+    ) {
+        for pair in old.into_iter().merge_join_by(new, Record::cmp) {
+            match pair {
+                EitherOrBoth::Left(record) => self.removed.push(record),
+                EitherOrBoth::Right(record) => self.added.push(record),
+                EitherOrBoth::Both(..) => {}
+            }
+        }
+    }
+}
+
+impl Summary {
+    /// Moves on to the serial of `content`, by the journal where that reaches.
+    pub(super) fn follow(&mut self, content: &Content<'_>) {
+        let revision = self.serial.and_then(|it| content.zone.since(it));
+        let changed: BTreeSet<_> = if let Some(revision) = revision {
+            revision.services().cloned().collect()
+        } else {
+            let all = content.catalog.services().map(|it| &it.name);
+            all.chain(self.services.keys()).cloned().collect()
+        };
+        for name in changed {
+            let (made, before) = (content.service(&name), self.remove(&name));
+            if made.left_out > 0 && before.left_out == 0 {
+                tracing::warn!(
+                    "zone transfers leave out {} instances of {name}: a name has at most {} records of \
+                     one type (dns_config.transfer.records_max)",
+                    made.left_out,
+                    content.origin.settings.records_max,
+                );
+            }
+            if !made.records.is_empty() {
+                self.insert(name, &made);
+            }
+        }
+        self.serial = Some(content.serial);
+    }
+
+    /// Lists the addresses that SRV records name, sorted.
+    pub(super) fn targets(&self) -> Vec<IpAddr> {
+        self.targets.keys().copied().sorted().collect()
+    }
+
+    fn insert(&mut self, name: ServiceName, made: &ServiceRecords) {
+        let service = ServiceSummary {
+            targets: made.targets.iter().copied().collect(),
+            records: made.records.len(),
+            left_out: made.left_out,
+        };
+        for ip in &service.targets {
+            *self.targets.entry(*ip).or_default() += 1;
+        }
+        self.records += service.records;
+        self.left_out += service.left_out;
+        self.services.insert(name, service);
+    }
+
+    fn remove(&mut self, name: &ServiceName) -> ServiceSummary {
+        let service = self.services.remove(name).unwrap_or_default();
+        for ip in &service.targets {
+            if let Some(others @ 1..) = self.targets.remove(ip).map(|count| count - 1) {
+                self.targets.insert(*ip, others);
+            }
+        }
+        self.records -= service.records;
+        self.left_out -= service.left_out;
+        service
+    }
+}

@@ -1,0 +1,257 @@
+//! Serves the catalog as a zone to secondary name servers: SOA, AXFR (RFC 5936) and IXFR (RFC 1995).
+//!
+//! This file decides who gets what. `content` lists the records that `records` makes, `response` puts them
+//! into messages, `tsig` signs those, and `notify` tells the secondaries of each change. Serial and
+//! settings are replicated in `store::zone`, so every server gives the same zone for one serial.
+//!
+//! **Invariant**: a transfer comes from one published state.
+//! **Invariant**: a client that is not allowed gets the SOA record and nothing else.
+
+mod content;
+mod notify;
+mod records;
+mod response;
+mod tsig;
+
+use std::iter::once;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use hickory_proto::op::{Edns, Message, OpCode, ResponseCode};
+use hickory_proto::rr::{RData, RecordType};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::Instant;
+
+use herald_base::clock;
+use herald_base::metrics::{Metrics, figures, set_count};
+use herald_store::zone::Serial;
+use herald_store::{Reader, State};
+
+use self::content::{Content, Summary};
+use self::records::Origin;
+use self::response::Response;
+use self::tsig::Signer;
+use super::handler::{ReceivedQuery, Transport};
+use crate::config::settings::Settings;
+
+/// Most transfers at a time; each has a thread.
+const RUNNING_MAX: usize = 8;
+/// Longest wait of a further transfer for its turn.
+const TURN_WAIT: Duration = Duration::from_secs(5);
+/// Least time between two lines of the log about refused requests.
+const WARNING_PAUSE: Duration = Duration::from_secs(60);
+
+figures! {
+    /// The figures of zone transfer.
+    struct Figures {
+        transfers: Counter[outcome] = "dns_transfers", "Requests for the zone, by outcome";
+        notifies: Counter[outcome] = "dns_notifies", "NOTIFY messages, by outcome";
+        left_out: Gauge = "dns_transfer_left_out", "Instances beyond the limit of records in a transfer";
+    }
+}
+
+/// A server as the primary of its zone. Clones are the same primary.
+#[derive(Clone, Debug)]
+pub struct Primary(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    reader: Reader,
+    summary: Mutex<Summary>,
+    running: Arc<Semaphore>,
+    warned: Mutex<Option<Instant>>,
+    figures: Figures,
+}
+
+/// The answer to a request.
+enum Plan {
+    Fail(ResponseCode),
+    /// The SOA record alone.
+    Soa(Serial, Origin),
+    /// The zone, or its difference from the secondary's serial.
+    Transfer(Option<Serial>),
+}
+
+impl Primary {
+    /// Serves the zone of `reader`, once a leader has published it.
+    pub fn new(reader: Reader, metrics: &Metrics) -> Self {
+        Self(Arc::new(Shared {
+            reader,
+            summary: Mutex::default(),
+            running: Arc::new(Semaphore::new(RUNNING_MAX)),
+            warned: Mutex::default(),
+            figures: Figures::new(metrics),
+        }))
+    }
+
+    /// Answers a question for the SOA, AXFR or IXFR of the zone. The answer over UDP is one message.
+    pub(super) async fn answer(
+        &self,
+        query: &[u8],
+        received: &ReceivedQuery,
+        settings: Arc<Settings>,
+    ) -> mpsc::Receiver<Vec<u8>> {
+        let (sender, messages) = mpsc::channel(2);
+        let Ok(request) = Message::from_vec(query) else {
+            let id = query.first_chunk().copied().map_or(0, u16::from_be_bytes);
+            let error = Message::error_msg(id, OpCode::Query, ResponseCode::FormErr).to_vec();
+            drop(error.map(|message| sender.try_send(message)));
+            return messages;
+        };
+        let signer = Signer::of(&request, query, tsig::key(&settings.transfer));
+        let plan = self.plan(&request, signer.as_ref(), received, &settings);
+        let response = Response::new(&request, &settings, signer);
+        let only = match plan {
+            Plan::Fail(code) => response.failure(code),
+            Plan::Soa(serial, origin) => {
+                let accepted = request.edns.as_ref().map(Edns::max_payload);
+                response.single(origin.soa(serial), received.answer_max(accepted, &settings))
+            }
+            Plan::Transfer(from) => {
+                let turn = Arc::clone(&self.0.running).acquire_owned();
+                if let Ok(Ok(turn)) = tokio::time::timeout(TURN_WAIT, turn).await {
+                    let primary = self.clone();
+                    // The thread ends with the connection: its next message finds no receiver.
+                    tokio::task::spawn_blocking(move || {
+                        primary.transfer(from, &settings, response, &sender);
+                        drop(turn);
+                    });
+                    return messages;
+                }
+                self.count("busy");
+                response.failure(ResponseCode::ServFail)
+            }
+        };
+        drop(only.map(|message| sender.try_send(message)));
+        messages
+    }
+
+    fn plan(
+        &self,
+        request: &Message,
+        signer: Option<&Signer>,
+        received: &ReceivedQuery,
+        settings: &Settings,
+    ) -> Plan {
+        let (options, client) = (&settings.transfer, received.source.ip());
+        let asked = request.queries.first().map(|it| it.query_type);
+        let is_udp = received.transport == Transport::Udp;
+        let refuse = |code, reason: &str| {
+            self.warn(format_args!("{client} is refused the zone: {reason}"));
+            Plan::Fail(code)
+        };
+        if let Some(error) = signer.and_then(Signer::error) {
+            return refuse(
+                ResponseCode::NotAuth,
+                &format!("its signature fails with {error:?}"),
+            );
+        }
+        if asked != Some(RecordType::SOA) {
+            if !options.allows(client) {
+                let reason =
+                    "it is in neither dns_config.transfer.notify nor dns_config.transfer.allow";
+                return refuse(ResponseCode::Refused, reason);
+            }
+            if options.key_name.is_some() && signer.is_none() {
+                return refuse(ResponseCode::Refused, "its request is not signed");
+            }
+        }
+        let Some((serial, origin)) = origin(&self.0.reader.state(), settings) else {
+            self.count("unpublished");
+            return Plan::Fail(ResponseCode::ServFail);
+        };
+        let theirs = request.authorities.iter().find_map(|it| match &it.data {
+            RData::SOA(soa) => Some(Serial(soa.serial)),
+            _ => None,
+        });
+        match (asked, theirs) {
+            (Some(RecordType::AXFR), _) if is_udp => {
+                refuse(ResponseCode::Refused, "AXFR needs TCP")
+            }
+            (Some(RecordType::AXFR), _) => Plan::Transfer(None),
+            (Some(RecordType::IXFR), None) => Plan::Fail(ResponseCode::FormErr),
+            (Some(RecordType::IXFR), Some(theirs)) if serial.is_after(theirs) && !is_udp => {
+                Plan::Transfer(Some(theirs))
+            }
+            // RFC 1995 §2: the SOA alone tells a secondary that it is up to date, or to use TCP.
+            _ => Plan::Soa(serial, origin),
+        }
+    }
+
+    /// Sends the zone, or its difference from the serial `from`. Blocks while the secondary reads.
+    fn transfer(
+        &self,
+        from: Option<Serial>,
+        settings: &Settings,
+        response: Response,
+        sender: &mpsc::Sender<Vec<u8>>,
+    ) {
+        // The state is loaded under the lock, so that the summary only moves forward.
+        let mut summary = self
+            .0
+            .summary
+            .lock()
+            .expect("no holder of this lock panics");
+        let state = self.0.reader.state();
+        let Some((serial, origin)) = origin(&state, settings) else {
+            return;
+        };
+        let content = Content {
+            origin: &origin,
+            catalog: &state.catalog,
+            zone: &state.zone,
+            serial,
+        };
+        summary.follow(&content);
+        set_count(&self.0.figures.left_out, summary.left_out);
+        let difference = from.and_then(|from| Some((from, content.difference(from, &summary)?)));
+        let soa = |serial| once(origin.soa(serial));
+        let body: Box<dyn Iterator<Item = _>> = if let Some((from, difference)) = difference {
+            self.count("incremental");
+            Box::new(
+                soa(from)
+                    .chain(difference.removed)
+                    .chain(soa(serial))
+                    .chain(difference.added),
+            )
+        } else {
+            self.count("whole");
+            Box::new(content.whole(summary.targets()))
+        };
+        drop(summary);
+        let mut messages = response.stream(soa(serial).chain(body).chain(soa(serial)));
+        if messages.any(|message| sender.blocking_send(message).is_err()) {
+            self.count("broken");
+        }
+    }
+
+    fn count(&self, outcome: &'static str) {
+        self.0.figures.transfers.with([outcome]).inc();
+    }
+
+    /// Counts a refusal, and logs it unless another one was logged lately.
+    fn warn(&self, message: std::fmt::Arguments<'_>) {
+        self.count("refused");
+        let mut warned = self.0.warned.lock().expect("no holder of this lock panics");
+        if warned.is_none_or(|then| clock::now() - then >= WARNING_PAUSE) {
+            *warned = Some(clock::now());
+            tracing::warn!("{message}");
+        }
+    }
+}
+
+/// Gives serial and origin of the zone; `None` until a leader has published it.
+fn origin(state: &State, settings: &Settings) -> Option<(Serial, Origin)> {
+    let version = state.zone.version()?;
+    let origin = Origin::new(
+        &settings.primary().wire,
+        &settings.datacenter,
+        &version.settings,
+    );
+    Some((version.serial, origin))
+}
+
+#[cfg(test)]
+mod tests;

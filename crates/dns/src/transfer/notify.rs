@@ -1,0 +1,163 @@
+//! Tells each secondary of each new serial (NOTIFY, RFC 1996).
+//!
+//! Every server does so once it has applied the change: Knot, NSD and PowerDNS transfer from the sender,
+//! so a dead server delays nobody.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use futures_util::future::join_all;
+use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
+use hickory_proto::rr::{Name, RData, Record, RecordType};
+use hickory_proto::serialize::binary::{BinDecodable as _, BinDecoder, Restrict};
+use tokio::net::UdpSocket;
+use tokio::sync::watch;
+use tokio::time::{sleep_until, timeout, timeout_at};
+
+use herald_base::clock;
+use herald_base::task::Tasks;
+use herald_store::zone::Versions;
+
+use super::{Primary, origin, records, tsig};
+use crate::config::settings::Settings;
+
+/// Longest wait for the answer to a NOTIFY, and the first wait before it is repeated.
+const ANSWER_WAIT: Duration = Duration::from_secs(1);
+/// Longest time without a NOTIFY: Knot and NSD back off after failures, until one comes.
+const REMINDER: Duration = Duration::from_secs(60);
+
+impl Primary {
+    /// Notifies the secondaries of `settings` from now on, from one of the addresses `own`. Each
+    /// change of `reloaded` starts that anew.
+    pub fn notify(
+        &self,
+        own: Vec<IpAddr>,
+        settings: Arc<ArcSwap<Settings>>,
+        mut reloaded: watch::Receiver<impl Send + Sync + 'static>,
+        tasks: &Tasks,
+    ) {
+        let primary = self.clone();
+        tasks.spawn(async move {
+            loop {
+                let settings = settings.load_full();
+                let each = settings.transfer.notify.iter();
+                let all = join_all(
+                    each.map(|to| primary.keep_notified(source(&own, *to), *to, &settings)),
+                );
+                tokio::select! {
+                    _ = all, if !settings.transfer.notify.is_empty() => return,
+                    open = reloaded.changed() => if open.is_err() { return },
+                }
+            }
+        });
+    }
+
+    /// Notifies one secondary, for ever.
+    async fn keep_notified(&self, from: IpAddr, to: SocketAddr, settings: &Settings) {
+        let (reader, scope) = (&self.0.reader, Versions::below("").into());
+        // The wait after a NOTIFY that failed; `None` while the secondary accepts them.
+        let mut retry: Option<Duration> = None;
+        loop {
+            let mut watcher = reader.watch(&scope);
+            let Some(soa) = origin(&reader.state(), settings).map(|(serial, it)| it.soa(serial))
+            else {
+                watcher.changed().await;
+                continue;
+            };
+            let sent = clock::now();
+            let answer = timeout(ANSWER_WAIT, exchange(from, to, &soa, settings)).await;
+            let (outcome, failure) = match answer {
+                Ok(Ok(ResponseCode::NoError)) => ("accepted", None),
+                Ok(Ok(code)) => ("refused", Some(format!("it answers \"{code}\""))),
+                Ok(Err(error)) => ("unanswered", Some(error.to_string())),
+                Err(_) => ("unanswered", Some("it does not answer".to_owned())),
+            };
+            self.0.figures.notifies.with([outcome]).inc();
+            match (&failure, retry) {
+                (Some(reason), None) => {
+                    tracing::warn!("cannot notify the secondary {to}: {reason}");
+                }
+                (None, Some(_)) => tracing::info!("the secondary {to} accepts NOTIFY again"),
+                _ => {}
+            }
+            retry = failure.map(|_| retry.map_or(ANSWER_WAIT, |wait| REMINDER.min(wait * 2)));
+            // Changes during the pause wake the watcher all the same, and share the next NOTIFY.
+            sleep_until(sent + settings.transfer.notify_pause).await;
+            drop(timeout_at(sent + retry.unwrap_or(REMINDER), watcher.changed()).await);
+        }
+    }
+}
+
+/// Picks the DNS address to send from: a secondary accepts a NOTIFY only from a primary's address.
+fn source(own: &[IpAddr], to: SocketAddr) -> IpAddr {
+    let reaches =
+        |ip: &&IpAddr| ip.is_ipv4() == to.is_ipv4() && (to.ip().is_loopback() || !ip.is_loopback());
+    let own = own.iter().filter(reaches);
+    match (
+        own.min_by_key(|ip| ip.is_loopback() != to.ip().is_loopback()),
+        to,
+    ) {
+        (Some(ip), _) => *ip,
+        (None, SocketAddr::V4(_)) => Ipv4Addr::UNSPECIFIED.into(),
+        (None, SocketAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
+    }
+}
+
+/// Sends one NOTIFY, and waits for its answer.
+async fn exchange(
+    from: IpAddr,
+    to: SocketAddr,
+    soa: &records::Record,
+    settings: &Settings,
+) -> io::Result<ResponseCode> {
+    let id = rand::random();
+    let message = message(id, soa, settings).ok_or(io::ErrorKind::InvalidInput)?;
+    let socket = UdpSocket::bind((from, 0)).await?;
+    socket.connect(to).await?;
+    socket.send(&message).await?;
+    let mut buffer = [0; 1_232];
+    loop {
+        let length = socket.recv(&mut buffer).await?;
+        let answer = Message::from_vec(buffer.get(..length).unwrap_or_default());
+        if let Some(answer) = answer.ok().filter(|it| it.id == id) {
+            return Ok(answer.response_code);
+        }
+    }
+}
+
+fn message(id: u16, soa: &records::Record, settings: &Settings) -> Option<Vec<u8>> {
+    let zone = Name::from_bytes(&settings.primary().wire).ok()?;
+    let length = Restrict::new(u16::try_from(soa.rdata.len()).ok()?);
+    let data = RData::read(&mut BinDecoder::new(&soa.rdata), RecordType::SOA, length).ok()?;
+    let mut message = Message::new(id, MessageType::Query, OpCode::Notify);
+    message.metadata.authoritative = true;
+    message.add_query(Query::query(zone.clone(), RecordType::SOA));
+    message.add_answer(Record::from_rdata(zone, soa.ttl, data));
+    if let Some(key) = tsig::key(&settings.transfer) {
+        message.finalize(&key, tsig::now()).ok()?;
+    }
+    message.to_vec().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_notify_leaves_from_a_dns_address_that_reaches_the_secondary() {
+        for (own, to, expected) in [
+            ("127.0.0.1 10.0.0.1", "10.0.0.53:53", "10.0.0.1"),
+            ("10.0.0.1 127.0.0.2", "127.0.0.1:53", "127.0.0.2"),
+            ("10.0.0.1", "127.0.0.1:53", "10.0.0.1"),
+            ("127.0.0.1", "10.0.0.53:53", "0.0.0.0"),
+            ("10.0.0.1 fd00::1", "[fd00::53]:53", "fd00::1"),
+            ("0.0.0.0", "[fd00::53]:53", "::"),
+        ] {
+            let own: Vec<_> = own.split(' ').map(|it| it.parse().unwrap()).collect();
+            assert_eq!(source(&own, to.parse().unwrap()).to_string(), expected);
+        }
+    }
+}

@@ -1,0 +1,352 @@
+//! Makes the records of the transferred zone from nodes and instances.
+//!
+//! **Invariant**: the records depend on the replicated state alone, and not on the order of instances.
+//! **Invariant**: a name has one CNAME and nothing else, or no CNAME: BIND and Knot refuse other zones.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use data_encoding::HEXLOWER;
+use itertools::Itertools as _;
+
+use herald_store::catalog::index::{InstanceView, NodeView, Target};
+use herald_store::zone::{Serial, Settings};
+use herald_types::{Datacenter, ServiceName};
+
+use crate::answer::records::zone::{self, SERVERS};
+use crate::config::ttls::ServiceTtls;
+use crate::wire::encode::rtype;
+use crate::wire::name::{LABEL_OCTETS_MAX, NAME_OCTETS_MAX};
+
+/// The priority of every SRV record.
+const PRIORITY: u16 = 1;
+
+/// One record of class IN. Its names are in lower case.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Record {
+    /// The labels before the zone, in wire format.
+    pub(super) owner: Arc<[u8]>,
+    pub(super) rtype: u16,
+    pub(super) ttl: u32,
+    pub(super) rdata: Arc<[u8]>,
+}
+
+/// The part of the zone that one service makes.
+#[derive(Debug, Default)]
+pub(super) struct ServiceRecords {
+    /// Its records, sorted.
+    pub(super) records: Vec<Record>,
+    /// The addresses whose `addr` names are targets of its SRV records.
+    pub(super) targets: BTreeSet<IpAddr>,
+    /// Instances that the limit keeps out of the SRV records of its name without a tag.
+    pub(super) left_out: usize,
+}
+
+/// A type and its RDATA, which several names share.
+type Data = (u16, Arc<[u8]>);
+
+/// The zone's name and settings, which all records follow.
+#[derive(Debug)]
+pub(super) struct Origin {
+    /// The zone in wire format, with the root.
+    zone: Box<[u8]>,
+    datacenter: Datacenter,
+    pub(super) settings: Arc<Settings>,
+    ttls: ServiceTtls,
+}
+
+impl Origin {
+    pub(super) fn new(zone: &[u8], datacenter: &Datacenter, settings: &Arc<Settings>) -> Self {
+        Self {
+            zone: zone.into(),
+            datacenter: datacenter.clone(),
+            settings: Arc::clone(settings),
+            ttls: ServiceTtls::new(&settings.service_ttl),
+        }
+    }
+
+    pub(super) fn soa(&self, serial: Serial) -> Record {
+        let names = [b"\x02ns", &*self.zone, b"\x0ahostmaster", &*self.zone].concat();
+        let (serial, timers) = (serial.0.to_be_bytes(), self.settings.timers());
+        let rdata = [&names, &serial[..], timers.as_flattened()].concat();
+        at_apex((rtype::SOA, rdata.into()), self.settings.negative_ttl)
+    }
+
+    /// Makes the one NS record. It names the primary of the SOA, so no secondary notifies herald.
+    pub(super) fn name_server(&self) -> Record {
+        let rdata = [b"\x02ns", &*self.zone].concat();
+        at_apex((rtype::NS, rdata.into()), self.settings.node_ttl)
+    }
+
+    /// Makes the record of `<hex>.addr.<datacenter>`.
+    pub(super) fn address(&self, ip: IpAddr) -> Vec<Record> {
+        let name = [self.address_name(ip)];
+        self.records(name, &[address(ip)], self.settings.node_ttl)
+    }
+
+    pub(super) fn node(&self, node: &NodeView) -> Vec<Record> {
+        let mut data: Vec<_> = zone::addresses(node).map(address).collect();
+        if data.is_empty() {
+            data.extend(node.host.as_deref().map(alias));
+        }
+        let names = self.with_datacenter(format!("{}.node", node.name));
+        let names = names.into_iter().filter(|_| is_literal(node.name.as_str()));
+        self.records(names, &data, self.settings.node_ttl)
+    }
+
+    pub(super) fn service(
+        &self,
+        name: &ServiceName,
+        instances: &[Arc<InstanceView>],
+    ) -> ServiceRecords {
+        let name = name.as_str().to_ascii_lowercase();
+        let mut made = ServiceRecords::default();
+        // A dot in a question separates the tag, so no question reaches a service that has one.
+        if !is_literal(&name) || name.contains('.') {
+            return made;
+        }
+        let ttl = self.ttls.of(name.as_bytes());
+        let own_names = self.with_datacenter(format!("{name}.service"));
+        let own_names = own_names.map(|it| self.whole_name(&it));
+        let endpoint = |view| self.endpoint(view, &own_names);
+        let endpoints: Vec<_> = instances.iter().map(|view| endpoint(view)).collect();
+        for (tag, group) in by_tag(&name, &endpoints) {
+            let (srv, left_out) = self.srv(&group, &mut made.targets);
+            let addresses = self.addresses(&group);
+            let is_alias = addresses.iter().any(|(rtype, _)| *rtype == rtype::CNAME);
+            let (plain, srv_only) = self.names(&name, tag.as_deref());
+            let beside = if is_alias { &[][..] } else { &srv };
+            made.records
+                .extend(self.records(plain, &[&addresses, beside].concat(), ttl));
+            made.records.extend(self.records(srv_only, &srv, ttl));
+            if tag.is_none() {
+                made.left_out = left_out;
+            }
+            if tag.is_none() && name.as_bytes() == SERVERS && !is_alias {
+                let ttl = self.settings.node_ttl;
+                made.records
+                    .extend(self.records(["ns".to_owned()], &addresses, ttl));
+            }
+        }
+        made.records.sort_unstable();
+        made
+    }
+
+    /// Lists the names of a service or of one of its tags: those with addresses, and those of RFC 2782.
+    fn names(&self, service: &str, tag: Option<&str>) -> ([String; 2], Vec<String>) {
+        let mut srv_only = Vec::new();
+        let plain = match tag {
+            Some(tag) => format!("{tag}.{service}.service"),
+            None => format!("{service}.service"),
+        };
+        if tag.is_none() {
+            // Drivers put labels of their own before the name, such as `_mongodb._tcp`.
+            srv_only.push(format!("*._tcp.{plain}"));
+        }
+        // `_tcp` stands for all instances, whether or not one has that tag.
+        if tag.is_none_or(|tag| tag != "tcp" && !tag.contains('.')) {
+            let short = format!("_{service}._{}", tag.unwrap_or("tcp"));
+            srv_only.extend([format!("{short}.service"), short]);
+        }
+        let srv_only = srv_only.into_iter().flat_map(|it| self.with_datacenter(it));
+        (self.with_datacenter(plain), srv_only.collect())
+    }
+
+    /// Gives the name without and with the datacenter. A DNAME would do, but PowerDNS does not follow it.
+    fn with_datacenter(&self, name: String) -> [String; 2] {
+        [format!("{name}.{}", self.datacenter), name]
+    }
+
+    fn endpoint<'a>(
+        &self,
+        view: &'a InstanceView,
+        own_names: &[Option<Vec<u8>>; 2],
+    ) -> Endpoint<'a> {
+        let is_own = |host: &[u8]| {
+            own_names
+                .iter()
+                .flatten()
+                .any(|it| it.eq_ignore_ascii_case(host))
+        };
+        let node = &view.node;
+        let node_name = || {
+            let name = format!("{}.node.{}", node.name, self.datacenter);
+            self.whole_name(&name)
+                .filter(|_| is_literal(node.name.as_str()))
+        };
+        let mut endpoint = Endpoint {
+            view,
+            ips: [view.v4.map(IpAddr::V4), view.v6.map(IpAddr::V6)],
+            host: view.host(),
+            srv: None,
+            named: None,
+        };
+        let target = match &view.target {
+            Target::V4(_) | Target::V6(_) => {
+                endpoint.named = view.any();
+                view.any()
+                    .and_then(|ip| self.whole_name(&self.address_name(ip)))
+            }
+            // A service that is said to be where it is asked is where its node is.
+            Target::Host(host) if is_own(host) => {
+                endpoint.ips = [node.v4.map(IpAddr::V4), node.v6.map(IpAddr::V6)];
+                endpoint.host = node.host.as_deref();
+                node.alias()
+                    .map(<[u8]>::to_ascii_lowercase)
+                    .or_else(node_name)
+            }
+            Target::Host(host) => Some(host.to_ascii_lowercase()),
+            Target::Node => node_name(),
+        };
+        let numbers = [PRIORITY, view.weight, view.port].map(u16::to_be_bytes);
+        endpoint.srv = target.map(|name| [numbers.as_flattened(), &name].concat().into());
+        endpoint
+    }
+
+    /// Chooses the SRV records of a group and notes their `targets`. Also counts those that it leaves out.
+    fn srv(&self, group: &[&Endpoint<'_>], targets: &mut BTreeSet<IpAddr>) -> (Vec<Data>, usize) {
+        let all = trusted_first(group, |it| Some((it.srv.clone()?, it.named)));
+        let (chosen, left_out) = self.limit(all, |(rdata, _)| rdata);
+        targets.extend(chosen.iter().filter_map(|(_, named)| *named));
+        let data = chosen.into_iter().map(|(rdata, _)| (rtype::SRV, rdata));
+        (data.collect(), left_out)
+    }
+
+    /// Chooses the A and AAAA records of a group, or its CNAME if it has only host names.
+    fn addresses(&self, group: &[&Endpoint<'_>]) -> Vec<Data> {
+        let has_ip = trusted_first(group, |it| Some(it.ips != [None, None]));
+        if !has_ip.contains(&true) {
+            let hosts = trusted_first(group, |it| it.host.map(alias));
+            return hosts.into_iter().take(1).collect();
+        }
+        let family = |place: usize| trusted_first(group, |it| it.ips[place].map(address));
+        let chosen = [0, 1].map(|place| self.limit(family(place), |(_, rdata)| rdata).0);
+        chosen.concat()
+    }
+
+    /// Keeps the first `records_max` by a hash of their RDATA: that spreads the choice over the networks,
+    /// and one instance that comes or goes replaces at most one record.
+    fn limit<T>(&self, mut all: Vec<T>, rdata: impl Fn(&T) -> &[u8]) -> (Vec<T>, usize) {
+        let left_out = all.len().saturating_sub(self.settings.records_max.into());
+        if left_out > 0 {
+            all.sort_by_cached_key(|it| crc32c::crc32c(rdata(it)));
+            all.truncate(all.len() - left_out);
+        }
+        (all, left_out)
+    }
+
+    /// Gives each of `names` all of `data`. A name that no message can carry is left out.
+    fn records(
+        &self,
+        names: impl IntoIterator<Item = String>,
+        data: &[Data],
+        ttl: u32,
+    ) -> Vec<Record> {
+        let owners = names.into_iter().filter_map(|name| self.labels(&name));
+        let pairs = owners.map(Arc::<[u8]>::from).cartesian_product(data);
+        let record = |(owner, (rtype, rdata)): (_, &Data)| Record {
+            owner,
+            rtype: *rtype,
+            ttl,
+            rdata: Arc::clone(rdata),
+        };
+        pairs.map(record).collect()
+    }
+
+    fn address_name(&self, ip: IpAddr) -> String {
+        format!(
+            "{}.addr.{}",
+            HEXLOWER.encode(&address(ip).1),
+            self.datacenter
+        )
+    }
+
+    fn whole_name(&self, dotted: &str) -> Option<Vec<u8>> {
+        Some([&self.labels(dotted)?, &*self.zone].concat())
+    }
+
+    /// Encodes a name below the zone, without the zone.
+    fn labels(&self, dotted: &str) -> Option<Vec<u8>> {
+        let mut wire = Vec::with_capacity(dotted.len() + 1);
+        for label in dotted.split('.') {
+            let fits = (1..=LABEL_OCTETS_MAX).contains(&label.len());
+            wire.push(u8::try_from(label.len()).ok().filter(|_| fits)?);
+            wire.extend(label.bytes().map(|octet| octet.to_ascii_lowercase()));
+        }
+        (wire.len() + self.zone.len() <= NAME_OCTETS_MAX).then_some(wire)
+    }
+}
+
+/// The data that one instance brings to the names of its service.
+struct Endpoint<'a> {
+    view: &'a InstanceView,
+    /// The IPv4 and the IPv6 address.
+    ips: [Option<IpAddr>; 2],
+    host: Option<&'a [u8]>,
+    /// RDATA of its SRV record.
+    srv: Option<Arc<[u8]>>,
+    /// The address whose `addr` name is the target of that record.
+    named: Option<IpAddr>,
+}
+
+/// Groups the instances of a service by tag; `None` has them all.
+fn by_tag<'a, 'v>(
+    service: &str,
+    endpoints: &'a [Endpoint<'v>],
+) -> BTreeMap<Option<String>, Vec<&'a Endpoint<'v>>> {
+    // `_a._b.service` is the service `a` with the tag `b`, and not the service `_b` with the tag `_a`.
+    let is_usable =
+        |tag: &str| is_literal(tag) && !(tag.starts_with('_') && service.starts_with('_'));
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for endpoint in endpoints {
+        let tags = endpoint.view.tags.iter().filter(|tag| is_usable(tag));
+        for tag in tags.map(|tag| Some(tag.to_ascii_lowercase())).chain([None]) {
+            groups.entry(tag).or_default().push(endpoint);
+        }
+    }
+    groups
+}
+
+/// Gathers the distinct values of the instances, sorted. Doubted instances count only if no other has one.
+fn trusted_first<'v, T: Ord>(
+    group: &[&Endpoint<'v>],
+    value: impl Fn(&Endpoint<'v>) -> Option<T>,
+) -> Vec<T> {
+    let values = |doubted| -> Vec<T> {
+        let members = group.iter().filter(|it| it.view.doubted == doubted);
+        members
+            .filter_map(|it| value(it))
+            .sorted()
+            .dedup()
+            .collect()
+    };
+    Some(values(false))
+        .filter(|it| !it.is_empty())
+        .unwrap_or_else(|| values(true))
+}
+
+/// Whether a name from the catalog has labels that stand for themselves: none is empty or a wildcard.
+fn is_literal(name: &str) -> bool {
+    name.split('.').all(|label| !matches!(label, "" | "*"))
+}
+
+fn address(ip: IpAddr) -> Data {
+    match ip {
+        IpAddr::V4(ip) => (rtype::A, ip.octets().into()),
+        IpAddr::V6(ip) => (rtype::AAAA, ip.octets().into()),
+    }
+}
+
+fn alias(host: &[u8]) -> Data {
+    (rtype::CNAME, host.to_ascii_lowercase().into())
+}
+
+fn at_apex((rtype, rdata): Data, ttl: u32) -> Record {
+    Record {
+        owner: Arc::default(),
+        rtype,
+        ttl,
+        rdata,
+    }
+}

@@ -1,0 +1,119 @@
+//! Writes the messages that answer one request of a secondary (RFC 5936 §2.2).
+
+use std::iter::Peekable;
+
+use hickory_proto::op::{Edns, Message, OpCode, ResponseCode};
+
+use super::records::Record;
+use super::tsig::Signer;
+use crate::config::settings::Settings;
+use crate::wire::question::{CLASS_IN, HEADER_OCTETS};
+
+/// A message takes no further record from this size on. A pointer can reach each name that begins below it.
+const MESSAGE_OCTETS: usize = 16_000;
+/// The two high bits that make an offset a pointer (RFC 1035 §4.1.4).
+const POINTER: u16 = 0xc000;
+/// Offsets of the header's counts of answers and of additional records.
+const ANSWERS: usize = 6;
+const ADDITIONALS: usize = 10;
+
+/// The response to one request. Each of its messages repeats the question, whose name is the zone.
+pub(super) struct Response {
+    /// A message without records.
+    empty: Message,
+    signer: Option<Signer>,
+}
+
+impl Response {
+    pub(super) fn new(request: &Message, settings: &Settings, signer: Option<Signer>) -> Self {
+        let mut empty = Message::response(request.id, OpCode::Query);
+        empty.metadata.recursion_desired = request.recursion_desired;
+        empty.metadata.recursion_available = settings.has_recursors();
+        empty.metadata.authoritative = true;
+        empty.queries.clone_from(&request.queries);
+        if request.edns.is_some() {
+            empty
+                .edns
+                .insert(Edns::new())
+                .set_max_payload(settings.edns_size);
+        }
+        Self { empty, signer }
+    }
+
+    /// Writes the only message of a request that fails.
+    pub(super) fn failure(mut self, code: ResponseCode) -> Option<Vec<u8>> {
+        self.empty.metadata.response_code = code;
+        self.empty.metadata.authoritative = false;
+        self.sign(self.empty.to_vec().ok()?)
+    }
+
+    /// Writes a message with one record, or without it and with TC if that is longer than `octets_max`.
+    pub(super) fn single(mut self, record: Record, octets_max: u16) -> Option<Vec<u8>> {
+        let message = self.unsigned(&mut std::iter::once(record).peekable())?;
+        if message.len() + self.signer.as_ref().map_or(0, Signer::octets) <= octets_max.into() {
+            return self.sign(message);
+        }
+        self.empty.metadata.truncation = true;
+        self.sign(self.empty.to_vec().ok()?)
+    }
+
+    /// Writes as many messages as `records` need.
+    pub(super) fn stream(
+        mut self,
+        records: impl Iterator<Item = Record>,
+    ) -> impl Iterator<Item = Vec<u8>> {
+        let mut records = records.peekable();
+        std::iter::from_fn(move || {
+            records.peek()?;
+            let message = self.unsigned(&mut records)?;
+            self.sign(message)
+        })
+    }
+
+    /// Fills one message. hickory would search all earlier names for each name that it compresses.
+    fn unsigned(&self, records: &mut Peekable<impl Iterator<Item = Record>>) -> Option<Vec<u8>> {
+        let mut message = self.empty.to_vec().ok()?;
+        // An OPT record without options has 11 octets, and goes behind the answers.
+        let opt = message.split_off(message.len() - self.empty.edns.as_ref().map_or(0, |_| 11));
+        let (mut count, mut previous) = (0_u16, None);
+        while let Some(record) = records.next_if(|_| message.len() < MESSAGE_OCTETS) {
+            let offset = match &previous {
+                Some((owner, offset)) if *owner == record.owner && !record.owner.is_empty() => {
+                    *offset
+                }
+                _ => {
+                    previous = Some((record.owner.clone(), message.len()));
+                    message.extend_from_slice(&record.owner);
+                    HEADER_OCTETS
+                }
+            };
+            let pointer = POINTER | u16::try_from(offset).ok()?;
+            message.extend(
+                [pointer, record.rtype, CLASS_IN]
+                    .map(u16::to_be_bytes)
+                    .as_flattened(),
+            );
+            message.extend(record.ttl.to_be_bytes());
+            message.extend(u16::try_from(record.rdata.len()).ok()?.to_be_bytes());
+            message.extend_from_slice(&record.rdata);
+            count += 1;
+        }
+        message.extend(opt);
+        add_to_count(&mut message, ANSWERS, count)?;
+        Some(message)
+    }
+
+    fn sign(&mut self, mut message: Vec<u8>) -> Option<Vec<u8>> {
+        if let Some(signer) = &mut self.signer {
+            message.extend(signer.sign(&message)?);
+            add_to_count(&mut message, ADDITIONALS, 1)?;
+        }
+        Some(message)
+    }
+}
+
+fn add_to_count(message: &mut [u8], offset: usize, more: u16) -> Option<()> {
+    let count = message.get_mut(offset..)?.first_chunk_mut()?;
+    *count = (u16::from_be_bytes(*count) + more).to_be_bytes();
+    Some(())
+}

@@ -1,0 +1,422 @@
+//! Transfers as a secondary sees them, read back with hickory. `tests/shipping/secondaries` has real ones.
+
+mod requests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use hickory_proto::op::Query;
+use hickory_proto::rr::rdata::SOA;
+use hickory_proto::rr::{Name, Record};
+use itertools::Itertools as _;
+use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom as _;
+use rand::{RngExt as _, SeedableRng as _};
+
+use herald_store::catalog::{Deregistration, Operation};
+use herald_types::{Address, Status};
+
+use super::*;
+use crate::Options;
+use crate::tests::world::{World, ask, tagged, tags};
+
+const SECONDARY: &str = "192.0.2.53:53";
+
+/// A server whose zone begins at serial 100.
+struct Server {
+    world: World,
+    primary: Primary,
+}
+
+/// Records as text: `owner TYPE data`.
+type Records = BTreeSet<String>;
+
+impl Server {
+    fn with(change: impl FnOnce(&mut Options)) -> Self {
+        let mut world = World::with(|options| {
+            options.transfer.notify = vec![SECONDARY.parse().unwrap()];
+            change(options);
+        });
+        world.publish_zone(100);
+        let primary = Primary::new(world.sources.catalog.clone(), &Metrics::new());
+        Self { world, primary }
+    }
+
+    async fn exchange(
+        &self,
+        request: &Message,
+        source: &str,
+        transport: Transport,
+    ) -> Vec<Vec<u8>> {
+        let query = request.to_vec().unwrap();
+        let received = ReceivedQuery {
+            length: query.len(),
+            transport,
+            source: source.parse::<SocketAddr>().unwrap(),
+        };
+        let settings = self.world.sources.settings.load_full();
+        let mut messages = self.primary.answer(&query, &received, settings).await;
+        let mut all = Vec::new();
+        while let Some(message) = messages.recv().await {
+            all.push(message);
+        }
+        all
+    }
+
+    async fn transfer(&self, request: &Message) -> Vec<Record> {
+        let messages = self.exchange(request, SECONDARY, Transport::Tcp).await;
+        messages
+            .iter()
+            .flat_map(|it| Message::from_vec(it).unwrap().answers)
+            .collect()
+    }
+
+    /// Transfers the whole zone; gives its serial and its other records.
+    async fn zone(&self) -> (u32, Records) {
+        let records = self.transfer(&request(RecordType::AXFR, None)).await;
+        let [first, between @ .., last] = &records[..] else {
+            panic!("{records:?}");
+        };
+        assert_eq!(first, last);
+        let zone: Records = between.iter().map(text).collect();
+        assert_eq!(zone.len(), between.len(), "a record comes twice");
+        (serial(first).unwrap(), zone)
+    }
+
+    async fn below(&self, suffix: &str) -> Vec<String> {
+        let is_below = |it: &String| it.split(' ').next().unwrap().ends_with(suffix);
+        self.zone().await.1.into_iter().filter(is_below).collect()
+    }
+}
+
+fn request(asked: RecordType, held: Option<u32>) -> Message {
+    let zone: Name = "consul.".parse().unwrap();
+    let mut message = Message::query();
+    message.add_query(Query::query(zone.clone(), asked));
+    message.add_authorities(held.map(|serial| {
+        let soa = SOA::new(Name::root(), Name::root(), serial, 0, 0, 0, 0);
+        Record::from_rdata(zone, 0, RData::SOA(soa))
+    }));
+    message
+}
+
+fn text(record: &Record) -> String {
+    format!("{} {} {}", record.name, record.record_type(), record.data)
+}
+
+fn serial(record: &Record) -> Option<u32> {
+    match &record.data {
+        RData::SOA(soa) => Some(soa.serial),
+        _ => None,
+    }
+}
+
+/// Makes one random change among a few nodes, services, addresses and tags.
+fn change(world: &mut World, random: &mut SmallRng) {
+    let mut pick = |all: &[&'static str]| *all.choose(random).unwrap();
+    let (node, id) = (
+        pick(&["n1", "N2", "n.3"]),
+        pick(&["web-1", "web-2", "Db-1", "consul-1"]),
+    );
+    let address = pick(&[
+        "",
+        "",
+        "10.1.0.1",
+        "10.1.0.2",
+        "fd00::1",
+        "Host.example",
+        "web.service.consul",
+    ]);
+    let host = pick(&["10.0.0.1", "10.0.0.2", "fd00::2", "node.example"]);
+    let chosen = [pick(&["v1", "V1", "tcp"]), pick(&["v2", "a.b", "*", "k=v"])];
+    if world
+        .sources
+        .catalog
+        .state()
+        .catalog
+        .node(&node.parse().unwrap())
+        .is_none()
+    {
+        world.node(node, host);
+    }
+    let status = *[Status::Passing, Status::Warning, Status::Critical]
+        .choose(random)
+        .unwrap();
+    match random.random_range(0..12) {
+        0 => _ = world.node(node, host),
+        1 => world.apply(vec![Operation::Deregister(Deregistration::Node(
+            node.parse().unwrap(),
+        ))]),
+        2 => _ = world.remove(node, id),
+        3 => world.apply(vec![Operation::Doubt(
+            node.parse().unwrap(),
+            random.random(),
+        )]),
+        4 => _ = world.check(node, "of-node", None, status),
+        _ => {
+            let (port, is_dual) = (random.random_range(80..82), random.random_ratio(1, 6));
+            world.instance(node, id, |service| {
+                (service.port, service.tags, service.weights.warning) = (port, tags(&chosen), 7);
+                service.address = Address::from_text(address);
+                if is_dual {
+                    tagged(service, "lan_ipv6", "fd00::6");
+                }
+            });
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_zone_has_services_tags_nodes_and_targets() {
+    let mut server = Server::with(|options| {
+        options.node_ttl = Duration::from_secs(9);
+        options.service_ttl = [("w*".to_owned(), Duration::from_secs(3))].into();
+    });
+    let world = server
+        .world
+        .node("N1", "10.0.0.1")
+        .instance("n1", "consul", |_| {});
+    world.instance("n1", "Web-1", |it| {
+        (it.address, it.tags) = (Address::from_text("10.1.0.1"), tags(&["V1"]));
+    });
+    world.instance("n1", "web-2", |it| {
+        it.address = Address::from_text("10.1.0.2");
+    });
+    world.check("n1", "c", Some("web-2"), Status::Critical);
+    let srv = "SRV 1 1 80 0a010001.addr.dc1.consul.";
+    let mut expected = Records::from([
+        "consul. NS ns.consul.".to_owned(),
+        "ns.consul. A 10.0.0.1".to_owned(),
+        "0a010001.addr.dc1.consul. A 10.1.0.1".to_owned(),
+    ]);
+    for zone in ["consul.", "dc1.consul."] {
+        expected.insert(format!("n1.node.{zone} A 10.0.0.1"));
+        for name in ["web.service", "v1.web.service"] {
+            expected.extend([
+                format!("{name}.{zone} A 10.1.0.1"),
+                format!("{name}.{zone} {srv}"),
+            ]);
+        }
+        let short = [
+            "_web._tcp",
+            "_web._v1",
+            "_web._tcp.service",
+            "_web._v1.service",
+            "*._tcp.web.service",
+        ];
+        expected.extend(short.map(|name| format!("{name}.{zone} {srv}")));
+    }
+    let (serial, mut zone) = server.zone().await;
+    zone.retain(|it| !it.contains("consul.service") && !it.contains("_consul"));
+    assert_eq!((serial, zone), (105, expected));
+    for record in server.transfer(&request(RecordType::AXFR, None)).await {
+        let line = text(&record);
+        let ttl = match () {
+            () if line.contains("web") => 3,
+            () if line.contains("SOA")
+                || line.contains("SRV")
+                || line.starts_with("consul.service") =>
+            {
+                0
+            }
+            () => 9,
+        };
+        assert_eq!(record.ttl, ttl, "{line}");
+    }
+    let soa = server.transfer(&request(RecordType::SOA, None)).await;
+    assert_eq!(
+        text(&soa[0]),
+        "consul. SOA ns.consul. hostmaster.consul. 105 10 5 2419200 0"
+    );
+}
+
+#[tokio::test]
+async fn each_name_of_the_zone_has_what_herald_itself_answers() {
+    let mut compared = 0;
+    for seed in 0..40 {
+        let mut server = Server::with(|options| options.only_passing = seed % 2 == 0);
+        let random = &mut SmallRng::seed_from_u64(seed);
+        (0..30).for_each(|_| change(&mut server.world, random));
+        let records = server.transfer(&request(RecordType::AXFR, None)).await;
+        let by_name = records
+            .iter()
+            .into_group_map_by(|it| it.name.to_ascii().replace("\\075", "="));
+        for (name, records) in by_name {
+            let has_alias = records
+                .iter()
+                .any(|it| it.record_type() == RecordType::CNAME);
+            assert!(!has_alias || records.len() == 1, "seed {seed}: {records:?}");
+            // herald draws one of several aliases, and follows an alias to a service's own name.
+            let is_own = |it: &&Record| it.data.to_string().contains("web.service");
+            let is_odd =
+                name.starts_with(['*', '_']) || ["consul.", "ns.consul."].contains(&&*name);
+            if has_alias || is_odd || records.iter().any(is_own) || points_to_itself(&server.world)
+            {
+                continue;
+            }
+            for asked in [RecordType::A, RecordType::AAAA, RecordType::SRV] {
+                let data = |all: &mut dyn Iterator<Item = &Record>| -> Records {
+                    let all = all.filter(|it| it.record_type() == asked);
+                    all.map(|it| it.data.to_string().to_lowercase()).collect()
+                };
+                let own = server
+                    .world
+                    .ask(&ask(&name.replace('\\', ""), &asked.to_string()).tcp());
+                let (theirs, ours) = (
+                    data(&mut records.iter().copied()),
+                    data(&mut own.message.answers.iter()),
+                );
+                assert_eq!(theirs, ours, "seed {seed}: {name} {asked}");
+                compared += 1;
+            }
+        }
+    }
+    assert!(compared > 1_000, "{compared}");
+}
+
+/// Whether an instance of `web` has its own name as its address, which herald answers by the name asked.
+fn points_to_itself(world: &World) -> bool {
+    let state = world.sources.catalog.state();
+    let web = state.catalog.service(&"web".parse().unwrap());
+    let mut instances = web.into_iter().flat_map(|it| it.instances());
+    instances.any(|it| it.service.address.host() == Some("web.service.consul"))
+}
+
+#[tokio::test]
+async fn each_difference_turns_the_zone_of_its_serial_into_the_current_one() {
+    let mut incremental = 0;
+    for seed in 0..12 {
+        let mut server = Server::with(|options| {
+            options.only_passing = seed % 2 == 0;
+            options.transfer.records_max = [2, 100, 100][usize::try_from(seed).unwrap() % 3];
+        });
+        let (random, mut held) = (&mut SmallRng::seed_from_u64(seed), BTreeMap::new());
+        for _ in 0..40 {
+            change(&mut server.world, random);
+            let (now, zone) = server.zone().await;
+            assert_eq!(
+                *held.entry(now).or_insert(zone.clone()),
+                zone,
+                "seed {seed}: one serial, two zones"
+            );
+            for (then, old) in held.range(now.saturating_sub(5)..now) {
+                let records = server
+                    .transfer(&request(RecordType::IXFR, Some(*then)))
+                    .await;
+                let parts: Vec<_> = records.split(|it| serial(it).is_some()).collect();
+                let mut copy = old.clone();
+                if let [[], [], removed, added, []] = parts[..] {
+                    assert_eq!(
+                        records.iter().filter_map(serial).collect_vec(),
+                        [now, *then, now, now]
+                    );
+                    assert!(
+                        removed.iter().all(|it| copy.remove(&text(it))),
+                        "seed {seed}"
+                    );
+                    assert!(added.iter().all(|it| copy.insert(text(it))), "seed {seed}");
+                    incremental += 1;
+                } else {
+                    copy = parts[1].iter().map(text).collect();
+                }
+                assert_eq!(copy, zone, "seed {seed}: from {then} to {now}");
+            }
+        }
+    }
+    assert!(incremental > 1_000, "{incremental}");
+}
+
+#[tokio::test]
+async fn ixfr_gives_the_soa_alone_or_the_whole_zone_where_no_difference_will_do() {
+    let mut server = Server::with(|_| {});
+    server
+        .world
+        .node("n1", "10.0.0.1")
+        .instance("n1", "web", |_| {})
+        .remove("n1", "web");
+    let whole = server.transfer(&request(RecordType::AXFR, None)).await;
+    // 99 is unknown, and the difference from 102 is larger than the zone.
+    for (held, length) in [
+        (103, 1),
+        (104, 1),
+        (99, whole.len()),
+        (102, whole.len()),
+        (101, 4),
+    ] {
+        let records = server
+            .transfer(&request(RecordType::IXFR, Some(held)))
+            .await;
+        assert_eq!(
+            (records.len(), serial(&records[0])),
+            (length, Some(103)),
+            "{held}"
+        );
+    }
+    let udp = server
+        .exchange(
+            &request(RecordType::IXFR, Some(101)),
+            SECONDARY,
+            Transport::Udp,
+        )
+        .await;
+    assert_eq!(Message::from_vec(&udp[0]).unwrap().answers, whole[..1]);
+}
+
+#[tokio::test]
+async fn a_name_has_at_most_100_records_of_a_type_whatever_the_order_of_registrations() {
+    let mut zones = Vec::new();
+    for hosts in [(0..150).collect_vec(), (0..150).rev().collect()] {
+        let mut server = Server::with(|_| {});
+        server.world.node("n1", "10.0.0.1");
+        for host in hosts {
+            let address = Address::from_text(&format!("10.1.0.{host}"));
+            server
+                .world
+                .instance("n1", &format!("web-{host}"), |it| it.address = address);
+        }
+        assert_eq!(server.below("addr.dc1.consul.").await.len(), 100);
+        assert_eq!(server.primary.0.figures.left_out.get(), 50);
+        zones.push(server.zone().await.1);
+    }
+    let sizes = zones[0]
+        .iter()
+        .counts_by(|it| it.split(' ').take(2).join(" "));
+    assert_eq!(
+        (sizes.values().max(), sizes["web.service.consul. A"]),
+        (Some(&100), 100)
+    );
+    assert_eq!(zones[0], zones[1]);
+}
+
+#[tokio::test]
+async fn host_names_make_one_alias_and_no_name_makes_a_wildcard() {
+    let mut server = Server::with(|_| {});
+    let world = server
+        .world
+        .node("n1", "10.0.0.1")
+        .node("*", "10.0.0.2")
+        .instance("n1", "*", |_| {});
+    for (id, host) in [
+        ("db-1", "B.example"),
+        ("db-2", "a.example"),
+        ("own", "own.service.consul"),
+    ] {
+        world.instance("n1", id, |it| {
+            (it.address, it.tags) = (Address::from_text(host), tags(&["*", "*.a"]));
+        });
+    }
+    let db = server.below("db.service.consul.").await;
+    let expected = [
+        "*._tcp.db.service.consul. SRV 1 1 80 a.example.",
+        "*._tcp.db.service.consul. SRV 1 1 80 b.example.",
+        "db.service.consul. CNAME a.example.",
+    ];
+    assert_eq!(db, expected);
+    let zone = server.zone().await.1;
+    assert!(zone.contains("own.service.consul. A 10.0.0.1"));
+    assert!(
+        zone.iter()
+            .all(|it| !it.contains('*') || it.starts_with("*._tcp.")),
+        "{zone:#?}"
+    );
+}

@@ -1,0 +1,121 @@
+//! Requests that are signed, not allowed, or malformed.
+
+use hickory_proto::rr::TSigner;
+use hickory_proto::rr::rdata::tsig::{TsigAlgorithm, TsigError};
+
+use super::*;
+use crate::Secret;
+
+const SECRET: &[u8] = b"sixteen octets or more";
+
+fn key(name: &str, secret: &[u8]) -> TSigner {
+    TSigner::new(
+        secret.to_vec(),
+        TsigAlgorithm::HmacSha256,
+        name.parse().unwrap(),
+        300,
+    )
+    .unwrap()
+}
+
+fn with_key(options: &mut Options) {
+    options.transfer.key_name = Some("herald".to_owned());
+    options.transfer.key_secret = Some(Secret(SECRET.to_vec()));
+}
+
+#[tokio::test]
+async fn strangers_and_wrong_signatures_get_no_record() {
+    use ResponseCode::{NotAuth, Refused};
+    use TsigError::{BadKey, BadSig, BadTime};
+
+    let (open, locked) = (Server::with(|_| {}), Server::with(with_key));
+    let (herald, now) = (key("herald", SECRET), tsig::now());
+    let (good, old) = (Some((&herald, now)), Some((&herald, now - 400)));
+    let keys = [key("herald", b"another secret of 16"), key("other", SECRET)];
+    let [wrong, unknown] = keys.each_ref().map(|key| Some((key, now)));
+    let (stranger, tcp) = ("192.0.2.54:53", Transport::Tcp);
+    for (server, source, transport, signed, code, error) in [
+        (&open, stranger, tcp, None, Refused, None),
+        (&open, stranger, Transport::Udp, None, Refused, None),
+        (&open, SECONDARY, tcp, good, NotAuth, Some(BadKey)),
+        (&locked, SECONDARY, tcp, None, Refused, None),
+        (&locked, stranger, tcp, good, Refused, None),
+        (&locked, SECONDARY, tcp, wrong, NotAuth, Some(BadSig)),
+        (&locked, SECONDARY, tcp, unknown, NotAuth, Some(BadKey)),
+        (&locked, SECONDARY, tcp, old, NotAuth, Some(BadTime)),
+    ] {
+        for mut request in [
+            request(RecordType::AXFR, None),
+            request(RecordType::IXFR, Some(99)),
+        ] {
+            if let Some((key, time)) = signed {
+                request.finalize(key, time).unwrap();
+            }
+            let messages = server.exchange(&request, source, transport).await;
+            let answer = Message::from_vec(messages.iter().exactly_one().unwrap()).unwrap();
+            assert_eq!(
+                (
+                    answer.response_code,
+                    answer.signature().and_then(|it| it.data.error)
+                ),
+                (code, error)
+            );
+            assert_eq!(answer.all_sections().count(), 0);
+            let is_signed = answer.signature().is_some_and(|it| !it.data.mac.is_empty());
+            assert_eq!(
+                is_signed,
+                signed.is_some() && !matches!(error, Some(BadKey | BadSig))
+            );
+        }
+    }
+    let udp = open
+        .exchange(&request(RecordType::AXFR, None), SECONDARY, Transport::Udp)
+        .await;
+    assert_eq!(
+        Message::from_vec(&udp[0]).unwrap().response_code,
+        ResponseCode::Refused
+    );
+}
+
+#[tokio::test]
+async fn each_message_of_a_long_transfer_is_signed() {
+    let mut server = Server::with(with_key);
+    for node in 0..1_000 {
+        server.world.node(&format!("node-{node}"), "10.0.0.1");
+    }
+    for (asked, records) in [(RecordType::AXFR, 2_003), (RecordType::SOA, 1)] {
+        let mut request = request(asked, None);
+        request.set_edns(Edns::new());
+        let mut verifier = request
+            .finalize(&key("Herald", SECRET), tsig::now())
+            .unwrap()
+            .unwrap();
+        let messages = server.exchange(&request, SECONDARY, Transport::Tcp).await;
+        let counts = messages
+            .iter()
+            .map(|it| verifier.verify(it).unwrap().answers.len());
+        assert_eq!(
+            (counts.sum::<usize>(), messages.len() > 3),
+            (records, records > 1)
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_malformed_request_gets_formerr() {
+    let server = Server::with(|_| {});
+    let mut with_bad_record = request(RecordType::IXFR, None);
+    let data = RData::Unknown {
+        code: RecordType::SOA,
+        rdata: hickory_proto::rr::rdata::NULL::with(vec![0]),
+    };
+    with_bad_record.add_authority(Record::from_rdata(Name::root(), 0, data));
+    for request in [request(RecordType::IXFR, None), with_bad_record] {
+        let messages = server.exchange(&request, SECONDARY, Transport::Tcp).await;
+        let answer = Message::from_vec(&messages[0]).unwrap();
+        assert_eq!(
+            (answer.id, answer.response_code),
+            (request.id, ResponseCode::FormErr)
+        );
+    }
+}

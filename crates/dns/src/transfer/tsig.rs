@@ -1,0 +1,105 @@
+//! Verifies signed requests, and signs each message of their responses (TSIG, RFC 8945).
+
+use hickory_proto::op::Message;
+use hickory_proto::rr::rdata::tsig::{TSIG, TsigAlgorithm, TsigError, make_tsig_record};
+use hickory_proto::rr::{Name, Record, TSigner};
+use hickory_proto::serialize::binary::{BinEncodable as _, BinEncoder, NameEncoding};
+
+use herald_base::clock;
+
+use crate::config::options::TransferOptions;
+
+/// Seconds by which two clocks may differ (RFC 8945 §10).
+const FUDGE: u16 = 300;
+
+/// Makes the configured key, if there is one.
+pub(super) fn key(options: &TransferOptions) -> Option<TSigner> {
+    let name = Name::from_ascii(options.key_name.as_ref()?).ok()?;
+    let secret = options.key_secret.as_ref()?.0.clone();
+    TSigner::new(secret, TsigAlgorithm::HmacSha256, name, FUDGE).ok()
+}
+
+/// Appends a TSIG record to each message of one response.
+pub(super) struct Signer {
+    /// `None` for an error that must not be signed (RFC 8945 §5.3.2).
+    key: Option<TSigner>,
+    /// The record of the request, then that of the message before.
+    previous: Record<TSIG>,
+    is_first: bool,
+}
+
+impl Signer {
+    /// Verifies `request`, which was read from `octets`. `None` if it is not signed.
+    pub(super) fn of(request: &Message, octets: &[u8], key: Option<TSigner>) -> Option<Self> {
+        let mut previous = request.signature()?.clone();
+        let tsig = &mut previous.data;
+        let key = key
+            .filter(|it| *it.signer_name() == previous.name && *it.algorithm() == tsig.algorithm);
+        let is_in_time = now().abs_diff(tsig.time) <= tsig.fudge.into();
+        // RFC 8945 §5.2 gives the order: key, MAC, time.
+        let (key, error) = match key {
+            None => (None, Some(TsigError::BadKey)),
+            // No clock is that early, and hickory subtracts the one from the other.
+            Some(_) if tsig.time < tsig.fudge.into() => (None, Some(TsigError::BadSig)),
+            Some(key) if key.verify_message_byte(octets, None, true).is_err() => {
+                (None, Some(TsigError::BadSig))
+            }
+            Some(key) => (Some(key), (!is_in_time).then_some(TsigError::BadTime)),
+        };
+        tsig.error = error;
+        Some(Self {
+            key,
+            previous,
+            is_first: true,
+        })
+    }
+
+    /// Tells why the request is not authentic.
+    pub(super) fn error(&self) -> Option<TsigError> {
+        self.previous.data.error
+    }
+
+    /// Gives the most octets that its record adds to a message.
+    pub(super) fn octets(&self) -> usize {
+        // The fixed fields, the algorithm's name and the MAC take 71.
+        self.previous.name.len() + 1 + 71
+    }
+
+    /// Encodes the TSIG record that is to follow `message`.
+    pub(super) fn sign(&mut self, message: &[u8]) -> Option<Vec<u8>> {
+        let (name, before) = (self.previous.name.clone(), &self.previous.data);
+        let mut tsig = before.clone().set_mac(Vec::new());
+        (tsig.time, tsig.fudge, tsig.other) = (now(), FUDGE, Vec::new());
+        if tsig.error == Some(TsigError::BadTime) {
+            // RFC 8945 §5.2.3: the client's time is signed, and the server's is told.
+            (tsig.time, tsig.other) = (before.time, time_octets(now()).to_vec());
+        }
+        if let Some(key) = &self.key {
+            let signed = if self.is_first {
+                key.encode_response_tbs(&before.mac, message, &tsig).ok()?
+            } else {
+                // RFC 8945 §5.3.1: later messages sign the MAC before, themselves and the timers.
+                let length = u16::try_from(before.mac.len()).ok()?.to_be_bytes();
+                let (time, fudge) = (time_octets(tsig.time), FUDGE.to_be_bytes());
+                [&length[..], &before.mac, message, &time, &fudge].concat()
+            };
+            tsig.mac = key.sign(&signed).ok()?;
+        }
+        (self.previous, self.is_first) = (make_tsig_record(name, tsig), false);
+        let mut octets = Vec::new();
+        let mut encoder = BinEncoder::new(&mut octets);
+        encoder.set_name_encoding(NameEncoding::Uncompressed);
+        self.previous.emit(&mut encoder).ok()?;
+        Some(octets)
+    }
+}
+
+/// Gives the time of a signature: seconds since 1970.
+pub(super) fn now() -> u64 {
+    clock::since_epoch().as_secs()
+}
+
+fn time_octets(seconds: u64) -> [u8; 6] {
+    let [_, _, low @ ..] = seconds.to_be_bytes();
+    low
+}

@@ -1,0 +1,218 @@
+//! EDNS (RFC 6891): what the OPT record of a query says, and the extended errors (RFC 8914) that
+//! the one of an answer carries. `encode` writes it.
+
+use std::net::IpAddr;
+
+use herald_types::ShortText;
+
+/// Option code of the client subnet (RFC 7871 §6).
+pub(crate) const OPTION_SUBNET: u16 = 8;
+/// Longest client subnet option: its head and an IPv6 address.
+const SUBNET_OCTETS_MAX: usize = 4 + 16;
+/// Longest text of an extended error, in octets; longer texts are cut.
+const TEXT_OCTETS_MAX: usize = 160;
+
+/// The content of a query's OPT record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Edns {
+    /// Octets of UDP payload that the client accepts, as sent.
+    pub(crate) size: u16,
+    /// Version; herald speaks 0.
+    pub(crate) version: u8,
+    /// The client subnet, to be sent back.
+    pub(crate) subnet: Option<Subnet>,
+}
+
+impl Edns {
+    /// Reads an OPT record. `None` if it is against the format; options of another version than 0
+    /// are not read, since their format is not known.
+    pub(crate) fn read(class: u16, ttl: [u8; 4], rdata: &[u8]) -> Option<Self> {
+        let [_, version, _, _] = ttl;
+        let mut edns = Self {
+            size: class,
+            version,
+            subnet: None,
+        };
+        if version == 0 {
+            edns.read_options(rdata)?;
+        }
+        Some(edns)
+    }
+
+    /// Checks that options fill the RDATA and keeps the first client subnet. Others are not known
+    /// here and ignored (RFC 6891 §6.1.2).
+    fn read_options(&mut self, rdata: &[u8]) -> Option<()> {
+        let mut rest = rdata;
+        while !rest.is_empty() {
+            let (&[code0, code1, length0, length1], tail) = rest.split_first_chunk()?;
+            let length = usize::from(u16::from_be_bytes([length0, length1]));
+            let (option, tail) = tail.split_at_checked(length)?;
+            rest = tail;
+            if u16::from_be_bytes([code0, code1]) == OPTION_SUBNET {
+                let read = Subnet::read(option)?;
+                self.subnet = self.subnet.or(Some(read));
+            }
+        }
+        Some(())
+    }
+
+    /// Marks the answer as valid for the client's subnet alone (RFC 7871 §7.2.1).
+    pub(crate) fn scoped(mut self) -> Self {
+        if let Some(Subnet {
+            data: [_, _, prefix, scope, ..],
+            ..
+        }) = &mut self.subnet
+        {
+            *scope = *prefix;
+        }
+        self
+    }
+
+    /// Octets of the answer's OPT record without extended errors.
+    pub(crate) fn octets(&self) -> usize {
+        11 + self.subnet.map_or(0, |subnet| 4 + subnet.octets().len())
+    }
+}
+
+/// The client subnet option's data as it goes back: the scope is 0, since only the answers of
+/// prepared queries depend on where the client is (RFC 7871 §7.2.1).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Subnet {
+    data: [u8; SUBNET_OCTETS_MAX],
+    length: usize,
+}
+
+impl Subnet {
+    /// RFC 7871 §7.1.1: too few or too many address octets, or bits beyond the prefix, are FORMERR.
+    fn read(option: &[u8]) -> Option<Self> {
+        let (&[family0, family1, prefix, _scope], address) = option.split_first_chunk()?;
+        let bits = match u16::from_be_bytes([family0, family1]) {
+            0 => 0,
+            1 => 32,
+            2 => 128,
+            _ => return None,
+        };
+        let fits = prefix <= bits && address.len() == usize::from(prefix.div_ceil(8));
+        let beyond = match (prefix % 8, address.last()) {
+            (0, _) | (_, None) => 0,
+            (used, Some(last)) => last & (0xff >> used),
+        };
+        if !fits || beyond != 0 {
+            return None;
+        }
+        let mut data = [0; SUBNET_OCTETS_MAX];
+        data.get_mut(..4)?
+            .copy_from_slice(&[family0, family1, prefix, 0]);
+        data.get_mut(4..option.len())?.copy_from_slice(address);
+        Some(Self {
+            data,
+            length: option.len(),
+        })
+    }
+
+    /// Gives the first address of the subnet; `None` if the client withholds it.
+    pub(crate) fn address(&self) -> Option<IpAddr> {
+        match self.data {
+            [_, _, 0, ..] => None,
+            [_, 1, _, _, a, b, c, d, ..] => Some([a, b, c, d].into()),
+            [_, _, _, _, octets @ ..] => Some(octets.into()),
+        }
+    }
+
+    /// The option's data.
+    pub(crate) fn octets(&self) -> &[u8] {
+        self.data.get(..self.length).unwrap_or_default()
+    }
+}
+
+/// INFO-CODE of an extended error (RFC 8914 §4).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Code {
+    /// See the text.
+    Other = 0,
+    /// The answer may be older than the leader's.
+    StaleAnswer = 3,
+    /// No state is loaded yet.
+    NotReady = 14,
+    /// As `StaleAnswer`, on NXDOMAIN.
+    StaleNxdomain = 19,
+    /// Neither the leader nor a server with the data can be reached.
+    NoReachableAuthority = 22,
+}
+
+/// EXTRA-TEXT of an extended error, for people.
+pub(crate) type Text = ShortText<TEXT_OCTETS_MAX>;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn edns(rdata: &[u8]) -> Option<Edns> {
+        Edns::read(4096, [0; 4], rdata)
+    }
+
+    mod rfc6891 {
+        use super::*;
+
+        #[test]
+        fn unknown_options_are_ignored() {
+            let read = edns(b"\0\x0a\0\x08cookie12\xff\xff\0\0").unwrap();
+            assert_eq!((read.size, read.version, read.subnet), (4096, 0, None));
+            assert_eq!(read.octets(), 11);
+        }
+
+        #[test]
+        fn options_that_do_not_fill_the_rdata_are_malformed() {
+            assert!(edns(b"\0\x0a\0\x09cookie12").is_none());
+            assert!(edns(b"\0\x0a\0").is_none());
+        }
+
+        #[test]
+        fn options_of_a_later_version_are_not_read() {
+            let read = Edns::read(1232, [0, 1, 0, 0], b"\xff").unwrap();
+            assert_eq!(read.version, 1);
+        }
+    }
+
+    mod rfc7871 {
+        use super::*;
+
+        #[test]
+        fn a_subnet_goes_back_with_scope_zero() {
+            let read = edns(b"\0\x08\0\x07\0\x01\x18\x10\x0a\x01\x02").unwrap();
+            assert_eq!(read.subnet.unwrap().octets(), b"\0\x01\x18\0\x0a\x01\x02");
+            assert_eq!(read.octets(), 11 + 4 + 7);
+        }
+
+        #[test]
+        fn a_scoped_subnet_has_its_address_and_its_prefix_as_scope() {
+            let read = edns(b"\0\x08\0\x07\0\x01\x18\0\x0a\x01\x02").unwrap();
+            let subnet = read.scoped().subnet.unwrap();
+            assert_eq!(subnet.octets(), b"\0\x01\x18\x18\x0a\x01\x02");
+            assert_eq!(subnet.address(), Some([10, 1, 2, 0].into()));
+            assert_eq!(Subnet::read(b"\0\x01\0\0").unwrap().address(), None);
+        }
+
+        #[test]
+        fn a_subnet_against_its_format_is_malformed() {
+            for option in [
+                b"\0\x01\x18\0\x0a\x01".as_slice(),  // too few octets
+                b"\0\x01\x18\0\x0a\x01\x02\x03",     // too many
+                b"\0\x01\x17\0\x0a\x01\x03",         // a bit beyond the prefix
+                b"\0\x01\x21\0\x0a\x01\x02\x03\x04", // longer than an address
+                b"\0\x03\x08\0\x0a",                 // unknown family
+                b"\0\x01\x18",
+            ] {
+                assert_eq!(Subnet::read(option), None, "{option:?}");
+            }
+            assert!(Subnet::read(b"\0\x01\x17\0\x0a\x01\x02").is_some());
+            assert!(Subnet::read(b"\0\0\0\0").is_some());
+        }
+    }
+
+    #[test]
+    fn a_text_that_is_too_long_is_cut() {
+        let text = Text::new(format_args!("{}{}", "a", "b".repeat(TEXT_OCTETS_MAX)));
+        assert_eq!(text.octets(), b"a");
+    }
+}

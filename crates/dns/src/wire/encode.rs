@@ -1,0 +1,309 @@
+//! Writes an answer over its query: the question stays, to the letter, and everything after it is
+//! overwritten.
+//!
+//! Owns the form of records and the counts in the header; `compress` writes the
+//! names in them. Which records there are is for others to say.
+//!
+//! **Invariant**: what does not fit changes nothing that counts: every record is written whole or
+//! rolled back, so the message is well-formed at any time.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use super::compress::{NameParts, Place, WholeName};
+use super::edns::{Code, Edns, OPTION_SUBNET, Text};
+use super::message::{Message, Section, Unwritten};
+use super::question::{CLASS_IN, HEADER_OCTETS, TYPE_OPT};
+
+/// Option code of an extended error (RFC 8914 §2).
+const OPTION_ERROR: u16 = 15;
+
+/// Record types that herald knows.
+pub(crate) mod rtype {
+    /// IPv4 address (RFC 1035 §3.4.1).
+    pub(crate) const A: u16 = 1;
+    /// Name server (RFC 1035 §3.3.11).
+    pub(crate) const NS: u16 = 2;
+    /// Alias (RFC 1035 §3.3.1).
+    pub(crate) const CNAME: u16 = 5;
+    /// Start of authority (RFC 1035 §3.3.13).
+    pub(crate) const SOA: u16 = 6;
+    /// Pointer (RFC 1035 §3.3.12).
+    pub(crate) const PTR: u16 = 12;
+    /// Text (RFC 1035 §3.3.14).
+    pub(crate) const TXT: u16 = 16;
+    /// IPv6 address (RFC 3596 §2.1).
+    pub(crate) const AAAA: u16 = 28;
+    /// Service location (RFC 2782).
+    pub(crate) const SRV: u16 = 33;
+    /// Delegation signer (RFC 4034 §5).
+    pub(crate) const DS: u16 = 43;
+    /// Public key of a zone (RFC 4034 §2).
+    pub(crate) const DNSKEY: u16 = 48;
+    /// Incremental zone transfer (RFC 1995).
+    pub(crate) const IXFR: u16 = 251;
+    /// Zone transfer (RFC 5936).
+    pub(crate) const AXFR: u16 = 252;
+    /// Everything (RFC 1035 §3.2.3).
+    pub(crate) const ANY: u16 = 255;
+}
+
+/// Response codes (RFC 1035 §4.1.1, RFC 6891 §9).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Rcode {
+    /// No error.
+    NoError = 0,
+    /// The query is against the format.
+    FormErr = 1,
+    /// It cannot be answered now.
+    ServFail = 2,
+    /// The name does not exist.
+    NxDomain = 3,
+    /// Not built.
+    NotImp = 4,
+    /// Not answered here.
+    Refused = 5,
+    /// EDNS version above herald's.
+    BadVers = 16,
+}
+
+/// The response code and the flags of an answer.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Conclusion {
+    /// Response code.
+    pub(crate) rcode: Rcode,
+    /// AA.
+    pub(crate) authoritative: bool,
+    /// TC.
+    pub(crate) truncated: bool,
+}
+
+impl Message<'_> {
+    /// Writes one record whole, or nothing of it.
+    fn record(
+        &mut self,
+        section: Section,
+        write: impl FnOnce(&mut Self) -> Result<Place, Unwritten>,
+    ) -> Result<Place, Unwritten> {
+        let mark = self.mark();
+        let written = write(self);
+        if written.is_err() {
+            self.rewind(mark);
+        } else {
+            let [answers, authority, additional] = &mut self.counts;
+            *match section {
+                Section::Answer => answers,
+                Section::Authority => authority,
+                Section::Additional => additional,
+            } += 1;
+        }
+        written
+    }
+
+    /// A or AAAA.
+    pub(crate) fn address(
+        &mut self,
+        section: Section,
+        owner: NameParts<'_>,
+        ttl: u32,
+        ip: IpAddr,
+    ) -> Result<(), Unwritten> {
+        let written = self.record(section, |message| {
+            let place = message.name(owner)?;
+            match ip {
+                IpAddr::V4(ip) => message.put(&address_v4(ttl, ip))?,
+                IpAddr::V6(ip) => message.put(&address_v6(ttl, ip))?,
+            }
+            Ok(place)
+        });
+        written.map(drop)
+    }
+
+    /// SRV (RFC 2782) with priority 1 as an answer. Where the target was written: "name compression
+    /// is not to be used for this field."
+    pub(crate) fn srv(
+        &mut self,
+        ttl: u32,
+        weight: u16,
+        port: u16,
+        target: WholeName<'_>,
+    ) -> Result<Place, Unwritten> {
+        self.record(Section::Answer, |message| {
+            message.name(NameParts::Question)?;
+            let start = message.at + 10;
+            let [ttl0, ttl1, ttl2, ttl3] = ttl.to_be_bytes();
+            let ([w0, w1], [p0, p1]) = (weight.to_be_bytes(), port.to_be_bytes());
+            let [t0, t1] = rtype::SRV.to_be_bytes();
+            message.put(&[
+                t0, t1, 0, 1, ttl0, ttl1, ttl2, ttl3, 0, 0, 0, 1, w0, w1, p0, p1,
+            ])?;
+            let target = message.whole_name(target)?;
+            message.patch_length(start)?;
+            Ok(target)
+        })
+    }
+
+    /// A record whose RDATA is one name: CNAME, NS, PTR. Where that name was written.
+    pub(crate) fn pointer(
+        &mut self,
+        section: Section,
+        owner: NameParts<'_>,
+        rtype: u16,
+        ttl: u32,
+        target: NameParts<'_>,
+    ) -> Result<Place, Unwritten> {
+        self.record(section, |message| {
+            message.name(owner)?;
+            message.put(&head(rtype, ttl, 0))?;
+            let start = message.at;
+            let target = message.name(target)?;
+            message.patch_length(start)?;
+            Ok(target)
+        })
+    }
+
+    /// A record with ready RDATA: TXT.
+    pub(crate) fn ready(
+        &mut self,
+        section: Section,
+        owner: NameParts<'_>,
+        rtype: u16,
+        ttl: u32,
+        rdata: &[u8],
+    ) -> Result<Place, Unwritten> {
+        self.record(section, |message| {
+            let place = message.name(owner)?;
+            let length = u16::try_from(rdata.len()).map_err(|_| Unwritten::Unencodable)?;
+            message.put(&head(rtype, ttl, length))?;
+            message.put(rdata)?;
+            Ok(place)
+        })
+    }
+
+    /// SOA. `owner` is the apex or a name below it; the name servers are below this message's zone.
+    pub(crate) fn soa(
+        &mut self,
+        section: Section,
+        owner: NameParts<'_>,
+        serial: u32,
+    ) -> Result<(), Unwritten> {
+        let settings = self.settings;
+        let written = self.record(section, |message| {
+            let place = message.name(owner)?;
+            message.put(&head(rtype::SOA, settings.soa_ttl, 0))?;
+            let start = message.at;
+            message.name(NameParts::NameServer)?;
+            message.name(NameParts::Hostmaster)?;
+            message.put(&serial.to_be_bytes())?;
+            message.put(settings.soa_timers.as_flattened())?;
+            message.patch_length(start)?;
+            Ok(place)
+        });
+        written.map(drop)
+    }
+
+    /// Writes header and OPT record. Octets of the whole message.
+    pub(crate) fn finish(
+        &mut self,
+        conclusion: Conclusion,
+        edns: Option<&Edns>,
+        errors: &[Option<(Code, Option<Text>)>],
+    ) -> usize {
+        // Four bits go into the header, the others into the OPT record.
+        let (low, high) = (conclusion.rcode as u8 & 0x0f, conclusion.rcode as u8 >> 4);
+        let [answers, authority, mut additional] = self.counts;
+        if let Some(edns) = edns {
+            self.end = self.buffer.len().min(self.end + edns.octets());
+            if self.opt(edns, high, errors).is_ok() {
+                additional += 1;
+            }
+        }
+        let recursion_available = self.settings.has_recursors();
+        if let Some(header) = self.buffer.first_chunk_mut::<HEADER_OCTETS>() {
+            let [id0, id1, flags, more, ..] = *header;
+            let flag = |on: bool, bit: u8| if on { bit } else { 0 };
+            // QR; OPCODE and RD are the query's. AD and Z are never set, CD is the query's.
+            let flags = 0x80
+                | (flags & 0x79)
+                | flag(conclusion.authoritative, 0x04)
+                | flag(conclusion.truncated, 0x02);
+            let more = flag(recursion_available, 0x80) | (more & 0x10) | low;
+            let [[q0, q1], [an0, an1], [ns0, ns1], [ar0, ar1]] =
+                [self.question, answers, authority, additional].map(u16::to_be_bytes);
+            *header = [id0, id1, flags, more, q0, q1, an0, an1, ns0, ns1, ar0, ar1];
+        }
+        self.at
+    }
+
+    /// The OPT record: each extended error where it fits, its text where that fits too.
+    fn opt(
+        &mut self,
+        edns: &Edns,
+        rcode: u8,
+        errors: &[Option<(Code, Option<Text>)>],
+    ) -> Result<(), Unwritten> {
+        let [t0, t1] = TYPE_OPT.to_be_bytes();
+        let [s0, s1] = self.settings.edns_size.to_be_bytes();
+        // Owner root, type, size, extended RCODE, version 0, flags (DO cleared), length.
+        self.put(&[0, t0, t1, s0, s1, rcode, 0, 0, 0, 0, 0])?;
+        let start = self.at;
+        if let Some(subnet) = &edns.subnet {
+            self.option(OPTION_SUBNET, &[], subnet.octets())?;
+        }
+        for (code, text) in errors.iter().flatten() {
+            let code = (*code as u16).to_be_bytes();
+            let text = text.as_ref().map_or(&[][..], Text::octets);
+            if self.option(OPTION_ERROR, &code, text).is_err() {
+                let _ = self.option(OPTION_ERROR, &code, &[]);
+            }
+        }
+        self.patch_length(start)
+    }
+
+    fn option(&mut self, code: u16, head: &[u8], tail: &[u8]) -> Result<(), Unwritten> {
+        let length = u16::try_from(head.len() + tail.len()).map_err(|_| Unwritten::Unencodable)?;
+        let start = self.at;
+        let ([c0, c1], [l0, l1]) = (code.to_be_bytes(), length.to_be_bytes());
+        let written = self
+            .put(&[c0, c1, l0, l1])
+            .and_then(|()| self.put(head))
+            .and_then(|()| self.put(tail));
+        if written.is_err() {
+            self.at = start;
+        }
+        written
+    }
+
+    /// Writes the length of RDATA that starts at `start` and ends here.
+    #[inline]
+    fn patch_length(&mut self, start: usize) -> Result<(), Unwritten> {
+        let length = u16::try_from(self.at - start).map_err(|_| Unwritten::Unencodable)?;
+        self.buffer
+            .get_mut(start - 2..start)
+            .ok_or(Unwritten::Full)?
+            .copy_from_slice(&length.to_be_bytes());
+        Ok(())
+    }
+}
+
+/// Type, class IN, TTL and length of RDATA (RFC 1035 §4.1.3).
+fn head(rtype: u16, ttl: u32, length: u16) -> [u8; 10] {
+    let ([t0, t1], [c0, c1]) = (rtype.to_be_bytes(), CLASS_IN.to_be_bytes());
+    let ([ttl0, ttl1, ttl2, ttl3], [l0, l1]) = (ttl.to_be_bytes(), length.to_be_bytes());
+    [t0, t1, c0, c1, ttl0, ttl1, ttl2, ttl3, l0, l1]
+}
+
+fn address_v4(ttl: u32, ip: Ipv4Addr) -> [u8; 14] {
+    let mut record = [0; 14];
+    let (start, rdata) = record.split_at_mut(10);
+    start.copy_from_slice(&head(rtype::A, ttl, 4));
+    rdata.copy_from_slice(&ip.octets());
+    record
+}
+
+fn address_v6(ttl: u32, ip: Ipv6Addr) -> [u8; 26] {
+    let mut record = [0; 26];
+    let (start, rdata) = record.split_at_mut(10);
+    start.copy_from_slice(&head(rtype::AAAA, ttl, 16));
+    rdata.copy_from_slice(&ip.octets());
+    record
+}

@@ -1,0 +1,9 @@
+//! The DNS wire format: decodes questions and encodes responses.
+
+pub(crate) mod compress;
+pub(crate) mod edns;
+pub(crate) mod encode;
+pub(crate) mod message;
+pub(crate) mod name;
+pub(crate) mod question;
+pub(crate) mod response;

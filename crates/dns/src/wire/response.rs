@@ -1,0 +1,174 @@
+//! Builds and encodes responses on the slow path, where records are hickory's and may be allocated.
+//!
+//! Static zones, recursors and the alias follower share it, so their flags and size limits agree.
+
+use std::mem;
+use std::net::IpAddr;
+
+use hickory_proto::op::{Edns, Message, MessageType, OpCode, ResponseCode};
+use hickory_proto::rr::rdata::opt::{EdnsCode, EdnsOption};
+use hickory_proto::rr::{self, RData, Record, RecordType};
+use hickory_proto::serialize::binary::{BinEncodable as _, BinEncoder, NameEncoding};
+use rand::seq::SliceRandom as _;
+
+use super::edns::Code;
+use super::name::Name;
+use crate::config::settings::{Home, Settings};
+
+/// Option code of an extended error (RFC 8914 §2).
+const EXTENDED_ERROR: u16 = 15;
+/// The TC flag in the third byte of a message.
+const TRUNCATED: u8 = 0x02;
+
+/// Makes the response to `query` of the records, RCODE and extended errors in `found`.
+pub(crate) fn to_query(
+    query: &Message,
+    mut found: Message,
+    client: IpAddr,
+    settings: &Settings,
+) -> Message {
+    let header = &mut found.metadata;
+    (header.id, header.message_type) = (query.id, MessageType::Response);
+    header.recursion_desired = query.recursion_desired;
+    header.recursion_available = settings.recurses_for(client);
+    header.checking_disabled = query.checking_disabled;
+    // RFC 6840 §5.8: only a client that has set DO or AD is told that the data is authentic.
+    header.authentic_data &= query.authentic_data || is_dnssec_ok(query);
+    found.queries.clone_from(&query.queries);
+    found.edns = query.edns.as_ref().map(|offered| {
+        let mut edns = Edns::new();
+        edns.set_max_payload(settings.edns_size);
+        edns.set_dnssec_ok(is_dnssec_ok(query));
+        let options = edns.options_mut();
+        if let Some(EdnsOption::Subnet(mut subnet)) = offered.option(EdnsCode::Subnet).cloned() {
+            // RFC 7871 §7.2.1: the answer is the same for all clients.
+            subnet.set_scope_prefix(0);
+            options.insert(EdnsOption::Subnet(subnet));
+        }
+        options.options.extend(extended_errors(&found));
+        edns
+    });
+    found
+}
+
+/// Makes a SERVFAIL with one extended error.
+pub(crate) fn failure(code: Code) -> Message {
+    let mut message = Message::error_msg(0, OpCode::Query, ResponseCode::ServFail);
+    let error = EdnsOption::Unknown(EXTENDED_ERROR, (code as u16).to_be_bytes().into());
+    message.edns.insert(Edns::new()).options_mut().insert(error);
+    message
+}
+
+/// Lists the extended errors of `message` as EDNS options.
+pub(crate) fn extended_errors(message: &Message) -> Vec<(EdnsCode, EdnsOption)> {
+    let options = message.edns.iter().flat_map(|it| &it.options().options);
+    let errors = options.filter(|(code, _)| u16::from(*code) == EXTENDED_ERROR);
+    errors.cloned().collect()
+}
+
+/// Whether the DO flag is set (RFC 3225).
+pub(crate) fn is_dnssec_ok(message: &Message) -> bool {
+    message.edns.as_ref().is_some_and(|it| it.flags().dnssec_ok)
+}
+
+/// Whether the RCODE says something about the name: NOERROR or NXDOMAIN.
+pub(crate) fn is_conclusive(message: &Message) -> bool {
+    let code = message.response_code;
+    matches!(code, ResponseCode::NoError | ResponseCode::NXDomain)
+}
+
+/// Whether `message` only names other servers (RFC 2308 §2.2).
+pub(crate) fn is_referral(message: &Message) -> bool {
+    let authorities = &message.authorities;
+    has_type(authorities, RecordType::NS)
+        && !has_type(authorities, RecordType::SOA)
+        && message.answers.iter().all(|it| alias_target(it).is_some())
+}
+
+/// Whether one of `records` is of this type.
+pub(crate) fn has_type(records: &[Record], record_type: RecordType) -> bool {
+    records.iter().any(|it| it.record_type() == record_type)
+}
+
+/// Whether a query of this type goes on at the target of a CNAME (RFC 1034 §4.3.2, step 3a).
+pub(crate) fn follows_aliases(query_type: RecordType) -> bool {
+    !matches!(query_type, RecordType::CNAME | RecordType::ANY)
+}
+
+/// Returns the target of a CNAME record.
+pub(crate) fn alias_target(record: &Record) -> Option<&rr::Name> {
+    match &record.data {
+        RData::CNAME(target) => Some(&target.0),
+        _ => None,
+    }
+}
+
+/// Finds the part of herald that `name` belongs to.
+pub(crate) fn home<'s>(name: &rr::Name, settings: &'s Settings) -> Home<'s> {
+    let mut folded = Name::default();
+    let read = name.to_bytes().ok().and_then(|wire| folded.read(&wire));
+    read.map_or(Home::Outside, |_| settings.home(&folded))
+}
+
+/// Shuffles each set of addresses, since most clients connect to the first.
+pub(crate) fn shuffle_addresses(records: &mut [Record]) {
+    let is_same_set = |a: &Record, b: &Record| {
+        a.data.ip_addr().is_some() && a.record_type() == b.record_type() && a.name == b.name
+    };
+    for set in records.chunk_by_mut(is_same_set) {
+        set.shuffle(&mut rand::rng());
+    }
+}
+
+/// Encodes as much of `message` as fits into `max_bytes`, always with its OPT record.
+///
+/// Without `may_truncate`, TC stays clear as long as some of the requested records are left.
+pub(crate) fn encode(
+    mut message: Message,
+    max_bytes: u16,
+    may_truncate: bool,
+    settings: &Settings,
+) -> Option<Vec<u8>> {
+    let mut is_truncated = mem::take(&mut message.metadata.truncation);
+    let emit = |message: &Message| emit(message, max_bytes, settings);
+    let mut bytes = emit(&message);
+    if bytes.is_none() {
+        // Additional records are optional (RFC 2181 §9), except for glue (RFC 9471 §3.1).
+        is_truncated |= is_referral(&message);
+        message.additionals.clear();
+        if let Some(edns) = &mut message.edns {
+            edns.options_mut().remove(EXTENDED_ERROR.into());
+        }
+        bytes = emit(&message);
+    }
+    if bytes.is_none() {
+        message.authorities.clear();
+        let all = mem::take(&mut message.answers);
+        let counts: Vec<_> = (1..=all.len()).collect();
+        let fitting = counts.partition_point(|count| {
+            message.answers = all.iter().take(*count).cloned().collect();
+            emit(&message).is_some()
+        });
+        message.answers = all.into_iter().take(fitting).collect();
+        is_truncated |= may_truncate || message.answers.iter().all(|it| alias_target(it).is_some());
+        bytes = emit(&message);
+    }
+    let mut bytes = bytes?;
+    if is_truncated {
+        *bytes.get_mut(2)? |= TRUNCATED;
+    }
+    Some(bytes)
+}
+
+/// Encodes all of `message`, whose TC flag is clear; `None` if it does not fit.
+fn emit(message: &Message, max_bytes: u16, settings: &Settings) -> Option<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let mut encoder = BinEncoder::new(&mut bytes);
+    if !settings.compress {
+        encoder.set_name_encoding(NameEncoding::Uncompressed);
+    }
+    message.emit(&mut encoder).ok()?;
+    // At 64 KiB hickory cuts the message itself and sets TC. It leaves part of a record behind and
+    // may drop the OPT record, so that result is of no use.
+    (bytes.len() <= max_bytes.into() && bytes.get(2)? & TRUNCATED == 0).then_some(bytes)
+}

@@ -1,0 +1,206 @@
+//! Figures of pools, told apart by the label `pool`.
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use strum::VariantNames;
+
+use herald_base::metrics::{Metrics, figures, set_count};
+use herald_types::{Member, MemberStatus};
+
+use super::config::Scope;
+use crate::swim::Troubles;
+use crate::wire::{Message, MessageType};
+
+/// Why the pool drops a packet or message. The codec has reasons of its own, `DropReason`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub(super) enum Reason {
+    /// It comes from outside the allowed networks.
+    Network,
+    /// Too many wait already.
+    Queue,
+    /// The kernel did not hand it over, or tells that one sent before did not arrive.
+    Receive,
+    /// The kernel did not take it.
+    Send,
+}
+
+/// The outcome of an inbound stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub(super) enum StreamEnd {
+    /// Its exchange is over.
+    Served,
+    /// It was no message.
+    Unreadable,
+    /// Time was over.
+    TimedOut,
+    /// The network failed, or the other side closed.
+    Failed,
+    /// There were as many streams as there may be.
+    TooMany,
+    /// It came from outside the allowed networks.
+    Network,
+}
+
+figures! {
+    /// The families, registered once for all pools of an agent.
+    struct Families {
+        packets_in: Counter[pool] = "gossip_packets_received", "Packets received";
+        packets_out: Counter[pool] = "gossip_packets_sent", "Packets sent";
+        octets_in: Counter[pool] = "gossip_octets_received", "Octets of packets received";
+        octets_out: Counter[pool] = "gossip_octets_sent", "Octets of packets sent";
+        messages: Counter[pool, type] = "gossip_messages", "Messages received, by type";
+        dropped: Counter[pool, reason] = "gossip_dropped", "Packets and messages dropped";
+        streams: Counter[pool, end] = "gossip_streams", "Streams accepted, by their end";
+        refused: Counter[pool] = "gossip_refused", "Members refused";
+        probes_failed: Counter[pool] = "gossip_probes_failed", "Probes that were not answered";
+        suspicions: Counter[pool] = "gossip_suspicions", "Members that became suspect";
+        coordinate_resets: Counter[pool] = "gossip_coordinate_resets",
+            "Times the coordinate of this node began anew";
+        members: Gauge[pool, status] = "gossip_members", "Members, by status";
+        clocks: Gauge[pool, clock] = "gossip_clock", "Lamport times of the pool";
+        queues: Gauge[pool, queue] = "gossip_queue_length", "Messages that wait";
+        health_score: Gauge[pool] = "gossip_health_score",
+            "How far this node doubts itself; 0 is well";
+    }
+}
+
+/// The figures of one pool.
+#[derive(Debug)]
+pub(super) struct Counts {
+    pool: &'static str,
+    families: Families,
+    // Looked up once: these count for each packet.
+    packets_in: Counter,
+    packets_out: Counter,
+    octets_in: Counter,
+    octets_out: Counter,
+    messages: [Counter; Message::VARIANTS.len()],
+}
+
+impl Counts {
+    /// The figures of the pool `scope`.
+    pub(super) fn new(scope: Scope, metrics: &Metrics) -> Self {
+        let families = metrics.set(Families::new);
+        let pool = scope.as_str();
+        let of_type = |place: usize| families.messages.with([pool, Message::VARIANTS[place]]);
+        Self {
+            pool,
+            packets_in: families.packets_in.with([pool]).clone(),
+            packets_out: families.packets_out.with([pool]).clone(),
+            octets_in: families.octets_in.with([pool]).clone(),
+            octets_out: families.octets_out.with([pool]).clone(),
+            messages: std::array::from_fn(|place| of_type(place).clone()),
+            families: families.clone(),
+        }
+    }
+
+    /// Counts a packet that came in.
+    pub(super) fn received(&self, octets: usize) {
+        self.packets_in.inc();
+        self.octets_in.inc_by(octets as u64);
+    }
+
+    /// Counts a packet that went out.
+    pub(super) fn sent(&self, octets: usize) {
+        self.packets_out.inc();
+        self.octets_out.inc_by(octets as u64);
+    }
+
+    /// Counts a message that came in.
+    pub(super) fn message(&self, message: &Message<'_>) {
+        self.messages[MessageType::from(message) as usize].inc();
+    }
+
+    /// Counts a dropped packet or message.
+    pub(super) fn dropped(&self, reason: impl Into<&'static str>) {
+        self.families.dropped.with([self.pool, reason.into()]).inc();
+    }
+
+    /// Counts a stream that has ended.
+    pub(super) fn stream(&self, end: StreamEnd) {
+        self.families.streams.with([self.pool, end.into()]).inc();
+    }
+
+    /// Counts a node that the admission refused.
+    pub(super) fn refused(&self) {
+        self.families.refused.with([self.pool]).inc();
+    }
+
+    /// Raises the counters to the sums that the protocol has kept since the start.
+    pub(super) fn troubles(&self, troubles: Troubles, coordinate_resets: u64) {
+        for (family, sum) in [
+            (&self.families.probes_failed, troubles.probes_failed),
+            (&self.families.suspicions, troubles.suspicions),
+            (&self.families.coordinate_resets, coordinate_resets),
+        ] {
+            let counter = family.with([self.pool]);
+            counter.inc_by(sum.saturating_sub(counter.get()));
+        }
+    }
+
+    /// Shows how many members there are of each status.
+    pub(super) fn members(&self, members: &[Member]) {
+        use MemberStatus::{Alive, Failed, Leaving, Left};
+        for status in [Alive, Leaving, Left, Failed] {
+            let count = members.iter().filter(|it| it.status == status).count();
+            let labels = [self.pool, status.as_str()];
+            set_count(&self.families.members.with(labels), count);
+        }
+    }
+
+    /// Shows the Lamport times, by what they order.
+    pub(super) fn clocks(&self, times: impl IntoIterator<Item = (&'static str, u64)>) {
+        for (clock, time) in times {
+            set_count(&self.families.clocks.with([self.pool, clock]), time);
+        }
+    }
+
+    /// Shows how many messages wait in each queue.
+    pub(super) fn queues(&self, lengths: impl IntoIterator<Item = (&'static str, usize)>) {
+        for (queue, length) in lengths {
+            set_count(&self.families.queues.with([self.pool, queue]), length);
+        }
+    }
+
+    /// Shows how far this node doubts itself.
+    pub(super) fn health_score(&self, score: u32) {
+        set_count(&self.families.health_score.with([self.pool]), score);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_pools_share_the_families() {
+        let metrics = Metrics::new();
+        for scope in [Scope::Lan, Scope::Wan] {
+            let counts = Counts::new(scope, &metrics);
+            counts.received(10);
+            counts.message(&Message::Nack { sequence: 1 });
+            counts.dropped(crate::wire::DropReason::Key);
+            counts.health_score(3);
+            counts.clocks([("event", 7)]);
+            counts.queues([("intent", 4)]);
+            counts.stream(StreamEnd::TimedOut);
+        }
+        let text = metrics.text();
+        for line in [
+            "herald_gossip_messages_total{pool=\"lan\",type=\"nack\"} 1",
+            "herald_gossip_messages_total{pool=\"lan\",type=\"indirect_ping\"} 0",
+            "herald_gossip_packets_received_total{pool=\"lan\"} 1",
+            "herald_gossip_octets_received_total{pool=\"wan\"} 10",
+            "herald_gossip_dropped_total{pool=\"wan\",reason=\"key\"} 1",
+            "herald_gossip_streams_total{pool=\"lan\",end=\"timed_out\"} 1",
+            "herald_gossip_health_score{pool=\"lan\"} 3",
+            "herald_gossip_clock{pool=\"wan\",clock=\"event\"} 7",
+            "herald_gossip_queue_length{pool=\"wan\",queue=\"intent\"} 4",
+        ] {
+            assert_eq!(text.matches(line).count(), 1, "{line} in\n{text}");
+        }
+        assert_eq!(text.matches("# TYPE herald_gossip_dropped").count(), 1);
+    }
+}

@@ -1,0 +1,89 @@
+//! Whether members are there that would keep two pools apart.
+//!
+//! A list of members shows an agent as alive for a while after it was stopped. Before a join is
+//! refused because of it, the agent itself is asked.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use super::config::is_allowed;
+use super::outgoing::ping;
+use super::shared::Shared;
+use crate::admission::Candidate;
+use crate::serf::{Tags, meta};
+use crate::swim::{Input, State};
+use crate::wire::NodeState;
+
+/// Members that are asked for one exchange; others are believed to be there.
+const ASKED_MAX: usize = 16;
+/// Silence after which a member counts as gone.
+const SILENCE: Duration = Duration::from_secs(1);
+
+/// The tags of each node, in their order; none where they cannot be read.
+pub(super) fn tags_of(nodes: &[NodeState<'_>]) -> Vec<Tags> {
+    let tags = nodes.iter().map(|node| meta::decode(node.meta));
+    tags.map(Result::unwrap_or_default).collect()
+}
+
+/// The nodes of an exchange as the admission sees them. Port 0 means `port`.
+pub(super) fn candidates<'a>(
+    nodes: &[NodeState<'a>],
+    tags: &'a [Tags],
+    port: u16,
+) -> Vec<Candidate<'a>> {
+    let both = nodes.iter().zip(tags);
+    both.filter_map(|(node, tags)| candidate(node, tags, port))
+        .collect()
+}
+
+/// Names of the nodes that the admission would refuse an exchange for, and that do not answer.
+pub(super) async fn absent(shared: &Shared, nodes: &[NodeState<'_>]) -> Vec<String> {
+    let obstacles: Vec<_> = {
+        let tags = tags_of(nodes);
+        let candidates = candidates(nodes, &tags, shared.address.port());
+        let obstacles = shared.admission.obstacles(&candidates);
+        let obstacles = obstacles.iter().filter_map(|place| candidates.get(*place));
+        let obstacles = obstacles.map(|it| (it.name.to_owned(), it.address));
+        obstacles.take(ASKED_MAX).collect()
+    };
+    let mut asked = Vec::with_capacity(obstacles.len());
+    for (name, address) in obstacles {
+        asked.push(is_absent(shared, name, address));
+    }
+    let absent: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
+    if !absent.is_empty() {
+        tracing::debug!("said to be members, but do not answer: {absent:?}");
+    }
+    absent
+}
+
+/// Returns `name` if no node of that name answers at `address`.
+async fn is_absent(shared: &Shared, name: String, address: SocketAddr) -> Option<String> {
+    // A node that may not be called is believed to be there.
+    if !is_allowed(&shared.allowed, address.ip()) {
+        return None;
+    }
+    let _place = shared.outgoing.try_acquire().ok()?;
+    (!answers(shared, &name, address).await).then_some(name)
+}
+
+/// Whether a node of this name answers a ping at `address`.
+pub(super) async fn answers(shared: &Shared, name: &str, address: SocketAddr) -> bool {
+    let answer = ping(shared, address, name, 0, SILENCE).await;
+    matches!(answer, Some(Input::StreamAck { .. }))
+}
+
+fn candidate<'a>(node: &NodeState<'a>, tags: &'a Tags, port: u16) -> Option<Candidate<'a>> {
+    let mut address = node.address;
+    if address.port() == 0 {
+        address.set_port(port);
+    }
+    Some(Candidate {
+        name: node.name,
+        address,
+        tags,
+        state: State::from_repr(node.state)?,
+    })
+}

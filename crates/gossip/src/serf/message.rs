@@ -1,0 +1,360 @@
+//! The messages of this layer as octets: a type octet, then a map with sorted keys, in the old
+//! dialect. Read in any order and either dialect, borrowed, unknown keys left out.
+
+use std::net::SocketAddr;
+
+use herald_base::msgpack::{ReadError, Reader, Writer, read_map};
+
+use super::LamportTime;
+use crate::wire::{self, is_name};
+
+/// Type octet that memberlist puts before every message of this layer.
+pub(super) const USER: u8 = 8;
+const LEAVE: u8 = 0;
+const JOIN: u8 = 1;
+/// Type octet before the state of a push/pull.
+pub(super) const STATE: u8 = 2;
+const EVENT: u8 = 3;
+const QUERY: u8 = 4;
+const ANSWER: u8 = 5;
+const RELAY: u8 = 9;
+
+/// Octets of a message that is taken in at most; nothing that fits a packet comes near it.
+const OCTETS_MAX: usize = 9 * 1_024;
+
+/// Flag of a query: each is to acknowledge at once.
+pub(super) const FLAG_ACKNOWLEDGE: u32 = 1;
+/// Flag of a query: it is not to be passed on.
+pub(super) const FLAG_NO_BROADCAST: u32 = 2;
+/// Flag of an answer: it acknowledges only.
+const FLAG_ACKNOWLEDGEMENT: u32 = 1;
+
+/// Octets are no message of this layer; they have no effect.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum MessageError {
+    #[error("message is empty")]
+    Empty,
+    #[error("message has {octets} octets, at most {OCTETS_MAX} are taken in")]
+    Long { octets: usize },
+    #[error("message type {0} is not known")]
+    Type(u8),
+    #[error(transparent)]
+    Body(#[from] ReadError),
+    #[error("{0} is not valid")]
+    Field(&'static str),
+}
+
+/// One message, borrowed from its octets.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Message<'a> {
+    Leave(Leave<'a>),
+    Join(Join<'a>),
+    Event(Event<'a>),
+    Query(Query<'a>),
+    Answer(Answer<'a>),
+    Relay(Relay<'a>),
+}
+
+/// A node goes, or is declared gone by another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Leave<'a> {
+    pub(super) time: LamportTime,
+    pub(super) node: &'a str,
+    pub(super) prune: bool,
+}
+
+/// A node has come, or says that it is there after all.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Join<'a> {
+    pub(super) time: LamportTime,
+    pub(super) node: &'a str,
+}
+
+/// Something that is told to all.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Event<'a> {
+    pub(super) time: LamportTime,
+    pub(super) name: &'a str,
+    pub(super) payload: &'a [u8],
+    pub(super) coalesce: bool,
+}
+
+/// Something that is asked of all.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Query<'a> {
+    pub(super) time: LamportTime,
+    pub(super) id: u32,
+    /// Where answers go to.
+    pub(super) address: SocketAddr,
+    /// Name of the sender; empty if an old peer does not say.
+    pub(super) source: &'a str,
+    /// Each with its type octet, never empty.
+    pub(super) filters: Vec<&'a [u8]>,
+    pub(super) flags: u32,
+    pub(super) relay_factor: u8,
+    pub(super) timeout_nanoseconds: u64,
+    pub(super) name: &'a str,
+    pub(super) payload: &'a [u8],
+}
+
+/// One node's answer to a query.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Answer<'a> {
+    pub(super) time: LamportTime,
+    pub(super) id: u32,
+    pub(super) from: &'a str,
+    /// Whether it only says that the query has come.
+    pub(super) acknowledgement: bool,
+    pub(super) payload: &'a [u8],
+}
+
+/// A message to be passed on to one node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Relay<'a> {
+    pub(super) address: SocketAddr,
+    /// Empty if an old peer does not say.
+    pub(super) node: &'a str,
+    /// The message, with its type octet.
+    pub(super) inner: &'a [u8],
+}
+
+impl<'a> Message<'a> {
+    /// Reads a message without memberlist's type octet.
+    pub(super) fn decode(octets: &'a [u8]) -> Result<Self, MessageError> {
+        if octets.len() > OCTETS_MAX {
+            let octets = octets.len();
+            return Err(MessageError::Long { octets });
+        }
+        let (kind, body) = octets.split_first().ok_or(MessageError::Empty)?;
+        let reader = Reader::new(body);
+        match *kind {
+            LEAVE => read_leave(reader).map(Self::Leave),
+            JOIN => read_join(reader).map(Self::Join),
+            EVENT => read_event(reader).map(Self::Event),
+            QUERY => read_query(reader).map(Self::Query),
+            ANSWER => read_answer(reader).map(Self::Answer),
+            RELAY => read_relay(reader).map(Self::Relay),
+            kind => Err(MessageError::Type(kind)),
+        }
+    }
+
+    /// Appends the message without memberlist's type octet.
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::Leave(leave) => write_leave(leave, begin(LEAVE, out)),
+            Self::Join(join) => write_join(join, begin(JOIN, out)),
+            Self::Event(event) => write_event(event, begin(EVENT, out)),
+            Self::Query(query) => write_query(query, begin(QUERY, out)),
+            Self::Answer(answer) => write_answer(answer, begin(ANSWER, out)),
+            Self::Relay(relay) => write_relay(relay, begin(RELAY, out)),
+        }
+    }
+
+    /// The message as it stands in a packet, with memberlist's type octet.
+    pub(super) fn to_packet(&self) -> Vec<u8> {
+        let mut octets = vec![USER];
+        self.encode(&mut octets);
+        octets
+    }
+}
+
+/// A name that can be one of a node.
+fn node_name(name: &str) -> Result<&str, MessageError> {
+    let name = is_name(name).then_some(name);
+    name.ok_or(MessageError::Field("node name"))
+}
+
+fn socket_address(octets: &[u8], port: u16) -> Result<SocketAddr, MessageError> {
+    wire::address(octets, port).map_err(|_| MessageError::Field("address"))
+}
+
+/// Appends the type octet `kind`; the body is to follow.
+pub(super) fn begin(kind: u8, out: &mut Vec<u8>) -> Writer<'_> {
+    out.push(kind);
+    Writer::old(out)
+}
+
+/// Opens the body behind the type octet `kind`.
+pub(super) fn body_of(octets: &[u8], kind: u8) -> Result<Reader<'_>, MessageError> {
+    match octets {
+        [] => Err(MessageError::Empty),
+        [first, body @ ..] if *first == kind => Ok(Reader::new(body)),
+        [first, ..] => Err(MessageError::Type(*first)),
+    }
+}
+
+fn read_leave(mut reader: Reader<'_>) -> Result<Leave<'_>, MessageError> {
+    read_map!(reader {
+        b"LTime" => time = reader.unsigned()?,
+        b"Node" => node = reader.text()?,
+        b"Prune" => prune = reader.boolean()?,
+    });
+    let node = node_name(node)?;
+    Ok(Leave { time, node, prune })
+}
+
+fn write_leave(leave: &Leave<'_>, mut writer: Writer<'_>) {
+    writer.map(3);
+    writer.key("LTime").unsigned(leave.time);
+    writer.key("Node").text(leave.node);
+    writer.key("Prune").boolean(leave.prune);
+}
+
+fn read_join(mut reader: Reader<'_>) -> Result<Join<'_>, MessageError> {
+    read_map!(reader {
+        b"LTime" => time = reader.unsigned()?,
+        b"Node" => node = reader.text()?,
+    });
+    let node = node_name(node)?;
+    Ok(Join { time, node })
+}
+
+fn write_join(join: &Join<'_>, mut writer: Writer<'_>) {
+    writer.map(2);
+    writer.key("LTime").unsigned(join.time);
+    writer.key("Node").text(join.node);
+}
+
+fn read_event(mut reader: Reader<'_>) -> Result<Event<'_>, MessageError> {
+    read_map!(reader {
+        b"LTime" => time = reader.unsigned()?,
+        b"Name" => name = reader.text()?,
+        b"Payload" => payload = reader.octets()?,
+        b"CC" => coalesce = reader.boolean()?,
+    });
+    Ok(Event {
+        time,
+        name,
+        payload,
+        coalesce,
+    })
+}
+
+fn write_event(event: &Event<'_>, mut writer: Writer<'_>) {
+    writer.map(4);
+    writer.key("CC").boolean(event.coalesce);
+    writer.key("LTime").unsigned(event.time);
+    writer.key("Name").text(event.name);
+    writer.key("Payload").octets_or_nil(event.payload);
+}
+
+fn read_query(mut reader: Reader<'_>) -> Result<Query<'_>, MessageError> {
+    read_map!(reader {
+        b"LTime" => time = reader.unsigned()?,
+        b"ID" => id = reader.unsigned()?,
+        b"Addr" => address = reader.octets()?,
+        b"Port" => port = reader.unsigned()?,
+        b"SourceNode" => source = reader.text()?,
+        b"Filters" => filters = read_filters(&mut reader)?,
+        b"Flags" => flags = reader.unsigned()?,
+        b"RelayFactor" => relay_factor = reader.unsigned()?,
+        b"Timeout" => timeout: i64 = reader.signed()?,
+        b"Name" => name = reader.text()?,
+        b"Payload" => payload = reader.octets()?,
+    });
+    Ok(Query {
+        time,
+        id,
+        address: socket_address(address, port)?,
+        source,
+        filters,
+        flags,
+        relay_factor,
+        timeout_nanoseconds: timeout.try_into().unwrap_or(0),
+        name,
+        payload,
+    })
+}
+
+fn read_filters<'a>(reader: &mut Reader<'a>) -> Result<Vec<&'a [u8]>, MessageError> {
+    reader.list(|reader| match reader.octets()? {
+        [] => Err(MessageError::Field("empty filter")),
+        filter => Ok(filter),
+    })
+}
+
+fn write_query(query: &Query<'_>, mut writer: Writer<'_>) {
+    writer.map(11);
+    writer.key("Addr").ip(query.address.ip());
+    writer.key("Filters").array_or_nil(query.filters.len());
+    for filter in &query.filters {
+        writer.octets(filter);
+    }
+    writer.key("Flags").unsigned(query.flags);
+    writer.key("ID").unsigned(query.id);
+    writer.key("LTime").unsigned(query.time);
+    writer.key("Name").text(query.name);
+    writer.key("Payload").octets_or_nil(query.payload);
+    writer.key("Port").unsigned(query.address.port());
+    writer.key("RelayFactor").unsigned(query.relay_factor);
+    writer.key("SourceNode").text(query.source);
+    writer.key("Timeout").unsigned(query.timeout_nanoseconds);
+}
+
+fn read_answer(mut reader: Reader<'_>) -> Result<Answer<'_>, MessageError> {
+    read_map!(reader {
+        b"LTime" => time = reader.unsigned()?,
+        b"ID" => id = reader.unsigned()?,
+        b"From" => from = reader.text()?,
+        b"Flags" => flags: u32 = reader.unsigned()?,
+        b"Payload" => payload = reader.octets()?,
+    });
+    Ok(Answer {
+        time,
+        id,
+        from: node_name(from)?,
+        acknowledgement: flags & FLAG_ACKNOWLEDGEMENT != 0,
+        payload,
+    })
+}
+
+fn write_answer(answer: &Answer<'_>, mut writer: Writer<'_>) {
+    writer.map(5);
+    let flags = u32::from(answer.acknowledgement) * FLAG_ACKNOWLEDGEMENT;
+    writer.key("Flags").unsigned(flags);
+    writer.key("From").text(answer.from);
+    writer.key("ID").unsigned(answer.id);
+    writer.key("LTime").unsigned(answer.time);
+    writer.key("Payload").octets_or_nil(answer.payload);
+}
+
+fn read_relay(mut reader: Reader<'_>) -> Result<Relay<'_>, MessageError> {
+    read_map!(reader {
+        b"DestAddr" => destination = {
+            read_map!(reader {
+                b"IP" => address = reader.octets()?,
+                b"Port" => port = reader.unsigned()?,
+            });
+            (address, port)
+        },
+        b"DestName" => node = reader.text()?,
+    });
+    let (address, port) = destination;
+    Ok(Relay {
+        address: socket_address(address, port)?,
+        node,
+        inner: reader.rest(),
+    })
+}
+
+fn write_relay(relay: &Relay<'_>, mut writer: Writer<'_>) {
+    writer.map(2);
+    writer.key("DestAddr").map(3);
+    writer.key("IP").ip(relay.address.ip());
+    writer.key("Port").unsigned(relay.address.port());
+    writer.key("Zone").text("");
+    writer.key("DestName").text(relay.node);
+    writer.raw(relay.inner);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_list_with_an_empty_filter_is_refused() {
+        let read = |list: &[u8]| read_filters(&mut Reader::new(list)).map(|filters| filters.len());
+        assert_eq!(read(b"\x91\xa1\x01"), Ok(1));
+        assert_eq!(read(b"\x91\xa0"), Err(MessageError::Field("empty filter")));
+    }
+}

@@ -1,0 +1,128 @@
+//! The state that two nodes show each other in a push/pull.
+
+use herald_base::msgpack::{ReadError, Reader, Writer, read_map};
+use herald_types::MemberStatus;
+
+use super::LamportTime;
+use super::event::Events;
+use super::members::Members;
+use super::message::{self, MessageError};
+
+/// Time, name and payload of a recent event.
+type TimedEvent<'a> = (LamportTime, &'a str, &'a [u8]);
+
+/// The state of the other side, borrowed from the push/pull.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct State<'a> {
+    pub(super) time: LamportTime,
+    pub(super) event_time: LamportTime,
+    pub(super) query_time: LamportTime,
+    /// When the status of each member was last set.
+    pub(super) statuses: Vec<(&'a str, LamportTime)>,
+    /// Members that have left.
+    pub(super) left: Vec<&'a str>,
+    pub(super) events: Vec<TimedEvent<'a>>,
+}
+
+impl<'a> State<'a> {
+    /// Reads a state with its type octet.
+    pub(super) fn decode(octets: &'a [u8]) -> Result<Self, MessageError> {
+        let mut reader = message::body_of(octets, message::STATE)?;
+        read_map!(reader {
+            b"LTime" => time = reader.unsigned()?,
+            b"EventLTime" => event_time = reader.unsigned()?,
+            b"QueryLTime" => query_time = reader.unsigned()?,
+            b"StatusLTimes" => statuses = read_statuses(&mut reader)?,
+            b"LeftMembers" => left = reader.list(Reader::text)?,
+            b"Events" => events = read_events(&mut reader)?,
+        });
+        Ok(Self {
+            time,
+            event_time,
+            query_time,
+            statuses,
+            left,
+            events,
+        })
+    }
+}
+
+fn read_statuses<'a>(reader: &mut Reader<'a>) -> Result<Vec<(&'a str, LamportTime)>, ReadError> {
+    let pairs = (0..reader.map()?).map(|_| Ok((reader.text()?, reader.unsigned()?)));
+    pairs.collect()
+}
+
+fn read_events<'a>(reader: &mut Reader<'a>) -> Result<Vec<TimedEvent<'a>>, ReadError> {
+    let mut events = Vec::new();
+    for _ in 0..reader.array()? {
+        // Peers send one slot for each of 512 times, mostly nil, which reads as an empty map.
+        let first = events.len();
+        let mut time = 0;
+        for _ in 0..reader.map()? {
+            match reader.octets()? {
+                b"LTime" => time = reader.unsigned()?,
+                b"Events" => {
+                    for _ in 0..reader.array()? {
+                        read_map!(reader {
+                            b"Name" => name = reader.text()?,
+                            b"Payload" => payload = reader.octets()?,
+                        });
+                        events.push((0, name, payload));
+                    }
+                }
+                _ => reader.skip()?,
+            }
+        }
+        for event in events.iter_mut().skip(first) {
+            event.0 = time;
+        }
+    }
+    Ok(events)
+}
+
+/// Appends this node's state. A leaving member is left out: its time is that of its leave, and a
+/// peer that took it for the time of a join would not believe the leave when it comes.
+pub(super) fn write(
+    times: [LamportTime; 3],
+    members: &Members,
+    events: &Events,
+    out: &mut Vec<u8>,
+) {
+    let [time, event_time, query_time] = times;
+    let of = |status| members.iter().filter(move |record| record.status == status);
+    let mut writer = message::begin(message::STATE, out);
+    writer.map(6);
+    writer.key("EventLTime").unsigned(event_time);
+    write_events(events, writer.key("Events"));
+    writer.key("LTime").unsigned(time);
+    writer
+        .key("LeftMembers")
+        .array(members.count(MemberStatus::Left));
+    for record in of(MemberStatus::Left) {
+        writer.text(&record.name);
+    }
+    writer.key("QueryLTime").unsigned(query_time);
+    writer
+        .key("StatusLTimes")
+        .map(members.len() - members.count(MemberStatus::Leaving));
+    for record in members.iter() {
+        if record.status != MemberStatus::Leaving {
+            writer.key(&record.name).unsigned(record.status_time);
+        }
+    }
+}
+
+/// Only the times at which there was something: peers take them as well as all 512.
+fn write_events(events: &Events, writer: &mut Writer<'_>) {
+    writer.array_or_nil(events.slots().len());
+    for slot in events.slots() {
+        writer.map(2);
+        writer.key("Events").array(slot.events.len());
+        for (name, payload) in &slot.events {
+            writer.map(2);
+            writer.key("Name").text(name);
+            writer.key("Payload").octets_or_nil(payload);
+        }
+        writer.key("LTime").unsigned(slot.time);
+    }
+}

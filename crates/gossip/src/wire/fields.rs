@@ -1,0 +1,143 @@
+//! Reads and bounds the fields that several messages have.
+
+use std::net::{IpAddr, SocketAddr};
+
+use herald_base::msgpack::{ReadError, Reader, Writer};
+
+use super::{MessageError, Source, Versions};
+
+/// Octets of a node's name at most; a longer one is refused.
+pub const NAME_OCTETS_MAX: usize = 255;
+
+/// Octets that the layer above may say of a node at most.
+pub const META_OCTETS_MAX: usize = 512;
+
+/// Whether a node can have this name.
+pub(crate) fn is_name(name: &str) -> bool {
+    (1..=NAME_OCTETS_MAX).contains(&name.len())
+}
+
+/// A node's name, or nothing.
+pub(super) fn name_or_empty<'a>(reader: &mut Reader<'a>) -> Result<&'a str, MessageError> {
+    let name = reader.text()?;
+    if name.len() > NAME_OCTETS_MAX {
+        return Err(MessageError("node name is longer than 255 octets"));
+    }
+    Ok(name)
+}
+
+/// Refuses an empty name.
+pub(super) fn named(name: &str) -> Result<&str, MessageError> {
+    if name.is_empty() {
+        return Err(MessageError("node name is empty"));
+    }
+    Ok(name)
+}
+
+/// Joins a port and an address of 4 or 16 octets. Go writes IPv4 addresses either way, so the mapped
+/// form is the same address.
+pub(crate) fn address(octets: &[u8], port: u16) -> Result<SocketAddr, MessageError> {
+    let ip = <[u8; 4]>::try_from(octets).map(IpAddr::from);
+    let ip = ip.or_else(|_| <[u8; 16]>::try_from(octets).map(IpAddr::from));
+    let ip = ip.map_err(|_| MessageError("address must have 4 or 16 octets"))?;
+    Ok(SocketAddr::new(ip.to_canonical(), port))
+}
+
+/// Refuses a node's meta if it is too long.
+pub(super) fn meta(octets: &[u8]) -> Result<&[u8], MessageError> {
+    if octets.len() > META_OCTETS_MAX {
+        return Err(MessageError("meta is longer than 512 octets"));
+    }
+    Ok(octets)
+}
+
+/// Versions as six octets or an array of six numbers; `None` if there is nothing. Releases of Go's
+/// encoder differ in how they write a list of octets.
+pub(super) fn versions(reader: &mut Reader<'_>) -> Result<Option<Versions>, MessageError> {
+    const LENGTH: MessageError = MessageError("versions must have 6 octets");
+    let first = reader.rest().first().copied().unwrap_or_default();
+    if !matches!(first, 0x90..=0x9f | 0xdc | 0xdd) {
+        return match reader.octets()? {
+            [] => Ok(None),
+            octets => Ok(Some(Versions(octets.try_into().map_err(|_| LENGTH)?))),
+        };
+    }
+    match reader.array()? {
+        0 => Ok(None),
+        6 => {
+            let mut versions = [0; 6];
+            for version in &mut versions {
+                *version = reader.unsigned()?;
+            }
+            Ok(Some(Versions(versions)))
+        }
+        _ => Err(LENGTH),
+    }
+}
+
+/// The fields of [`Source`] while a map is read.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct SourceFields<'a> {
+    address: &'a [u8],
+    port: u16,
+    node: &'a str,
+}
+
+impl<'a> SourceFields<'a> {
+    /// Reads the field `key` if it is one of these.
+    pub(super) fn read(
+        &mut self,
+        key: &[u8],
+        reader: &mut Reader<'a>,
+    ) -> Result<bool, MessageError> {
+        match key {
+            b"SourceAddr" => self.address = reader.octets()?,
+            b"SourcePort" => self.port = reader.unsigned()?,
+            b"SourceNode" => self.node = name_or_empty(reader)?,
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    /// An answer can only go to an address with a port: without both there is no source, and the
+    /// answer goes where the packet came from.
+    pub(super) fn source(self) -> Result<Option<Source<'a>>, MessageError> {
+        if self.address.is_empty() {
+            return Ok(None);
+        }
+        let address = address(self.address, self.port)?;
+        let node = self.node;
+        Ok((self.port != 0).then_some(Source { address, node }))
+    }
+}
+
+impl Source<'_> {
+    /// Pairs that [`Source::write`] writes.
+    pub(super) fn pairs(source: Option<&Source<'_>>) -> usize {
+        source.map_or(0, |source| 2 + usize::from(!source.node.is_empty()))
+    }
+
+    /// Writes the fields, which follow each other in every map; an empty name is left out.
+    pub(super) fn write(&self, writer: &mut Writer<'_>) {
+        writer
+            .key("SourceAddr")
+            .ip(self.address.ip().to_canonical());
+        if !self.node.is_empty() {
+            writer.key("SourceNode").text(self.node);
+        }
+        writer.key("SourcePort").unsigned(self.address.port());
+    }
+}
+
+impl From<ReadError> for MessageError {
+    fn from(error: ReadError) -> Self {
+        Self(match error {
+            ReadError::Truncated => "message ends inside a value",
+            ReadError::Type { .. } => "value of another type",
+            ReadError::Range => "number out of range",
+            ReadError::Text => "text is not UTF-8",
+            ReadError::Limit { .. } => "value is longer than the limit",
+            ReadError::Depth => "values are nested too deeply",
+        })
+    }
+}

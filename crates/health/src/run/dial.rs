@@ -1,0 +1,153 @@
+//! Reaches the peers of checks: reads `host:port`, looks names up, connects.
+//!
+//! **Invariant**: every address that a check connects to has passed the [`Guard`].
+
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::sync::Arc;
+
+use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
+
+use herald_base::clock;
+use herald_client::address::Target;
+use herald_client::exchange::reason;
+
+use super::Deadline;
+use super::guard::Guard;
+
+/// Lookups of names that may be under way together. One that the system's resolver does not answer
+/// cannot be given up, and keeps its place until it ends.
+const LOOKUPS_MAX: usize = 64;
+/// Addresses of one name that are tried.
+const ADDRESSES_MAX: usize = 16;
+
+/// Reads `host:port`, with an IPv6 address in brackets.
+pub(super) fn parse_target(text: &str) -> Result<Target, String> {
+    let invalid = |problem| format!("dial tcp: address {text}: {problem}");
+    let parts = text.rsplit_once(':');
+    let (host, port) = parts.ok_or_else(|| invalid("missing port in address"))?;
+    if host.contains(':') && !(host.starts_with('[') && host.ends_with(']')) {
+        return Err(invalid("too many colons in address"));
+    }
+    let port = port.parse().map_err(|_| invalid("invalid port"))?;
+    Ok(match host {
+        // As in Go: without a host, this machine.
+        "" | "[]" => Target::new("localhost", port),
+        host => Target::new(host, port),
+    })
+}
+
+/// Connects to peers.
+#[derive(Debug)]
+pub(super) struct Dialer {
+    lookups: Arc<Semaphore>,
+    pub(super) guard: Guard,
+}
+
+impl Dialer {
+    pub(super) fn new() -> Self {
+        Self {
+            lookups: Arc::new(Semaphore::new(LOOKUPS_MAX)),
+            guard: Guard::default(),
+        }
+    }
+
+    /// Addresses of a peer that checks may reach, in the resolver's order; at least one. The caller
+    /// bounds the wait.
+    pub(super) async fn addresses(&self, target: &Target) -> Result<Vec<SocketAddr>, String> {
+        self.guard.admit(self.look_up(target).await?)
+    }
+
+    async fn look_up(&self, target: &Target) -> Result<Vec<SocketAddr>, String> {
+        if let Ok(ip) = target.host.parse::<IpAddr>() {
+            return Ok(vec![SocketAddr::new(ip, target.port)]);
+        }
+        let failed = |problem: String| format!("dial tcp: lookup {}: {problem}", target.host);
+        let permit = Arc::clone(&self.lookups).acquire_owned().await;
+        let (host, port) = (target.host.clone(), target.port);
+        let lookup = move || {
+            let _permit = permit;
+            let found = (host.as_str(), port).to_socket_addrs();
+            found.map(|found| found.take(ADDRESSES_MAX).collect::<Vec<_>>())
+        };
+        let found = tokio::task::spawn_blocking(lookup)
+            .await
+            .map_err(|error| failed(error.to_string()))?;
+        match found {
+            Ok(found) if !found.is_empty() => Ok(found),
+            Err(error) if error.raw_os_error().is_some() => Err(failed(reason(&error))),
+            _ => Err(failed("no such host".to_owned())),
+        }
+    }
+
+    /// Connects to the first of the peer's addresses that answers; each gets an equal share of the
+    /// time that is left. The first failure is told.
+    pub(super) async fn connect(
+        &self,
+        target: &Target,
+        deadline: Deadline,
+    ) -> Result<TcpStream, String> {
+        let late = |_| format!("dial tcp {target}: i/o timeout");
+        let addresses = deadline.or_late(self.addresses(target), late).await?;
+        let mut first = None;
+        for (tried, address) in addresses.iter().enumerate() {
+            let left = u32::try_from(addresses.len() - tried).unwrap_or(u32::MAX);
+            let share = deadline.at.saturating_duration_since(clock::now()) / left;
+            let error = match tokio::time::timeout(share, TcpStream::connect(address)).await {
+                Ok(Ok(stream)) => return Ok(stream),
+                Ok(Err(error)) => format!("dial tcp {address}: {}", reason(&error)),
+                Err(_) => format!("dial tcp {address}: i/o timeout"),
+            };
+            first.get_or_insert(error);
+        }
+        Err(first.unwrap_or_else(|| late(deadline.limit)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn targets_are_host_and_port() {
+        for (text, shown) in [
+            ("127.0.0.1:80", "127.0.0.1:80"),
+            ("[::1]:8080", "[::1]:8080"),
+            ("db.example:5432", "db.example:5432"),
+            (":80", "localhost:80"),
+        ] {
+            assert_eq!(parse_target(text).unwrap().to_string(), shown);
+        }
+        for (text, problem) in [
+            ("host", "missing port"),
+            ("", "missing port"),
+            ("::1:80", "too many colons"),
+            ("host:70000", "invalid port"),
+            ("host:http", "invalid port"),
+        ] {
+            let error = parse_target(text).unwrap_err();
+            assert!(error.contains(problem) && error.contains(text), "{error}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_name_that_is_none_says_so() {
+        let target = parse_target("no-such-host.invalid:80").unwrap();
+        let error = Dialer::new().addresses(&target).await.unwrap_err();
+        assert_eq!(error, "dial tcp: lookup no-such-host.invalid: no such host");
+    }
+
+    #[tokio::test]
+    async fn a_name_that_leads_to_a_closed_address_is_refused() {
+        // The resolver takes a number for the address that it stands for.
+        for host in ["169.254.169.254", "2852039166"] {
+            let target = parse_target(&format!("{host}:80")).unwrap();
+            let error = Dialer::new().addresses(&target).await.unwrap_err();
+            assert!(
+                error.starts_with("dial tcp 169.254.169.254:80: "),
+                "{error}"
+            );
+            assert!(error.contains("check_allowed_networks"), "{error}");
+        }
+    }
+}

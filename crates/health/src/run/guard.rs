@@ -1,0 +1,182 @@
+//! Decides which addresses checks may reach.
+//!
+//! Clouds hand out credentials to any request from the machine itself, and a check shows what its
+//! peer answers. So the addresses of such services, and link-local ones that are not this machine's
+//! own, are closed to checks, unless the configuration names their network.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use arc_swap::ArcSwap;
+use nix::sys::socket::SockaddrStorage;
+
+use herald_types::Network;
+
+/// The key of configuration files that opens networks to checks.
+const KEY: &str = "check_allowed_networks";
+
+/// Networks that are closed to checks but for this machine's own addresses, at which a cache of DNS
+/// may listen.
+const LINK_LOCAL: [Network; 2] = [
+    v4(Ipv4Addr::new(169, 254, 0, 0), 16),
+    v6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0), 10),
+];
+
+/// Networks of the clouds' services, which are closed to checks. Some of these services have their
+/// address on the machine itself.
+const METADATA: [Network; 9] = [
+    // Most clouds; and credentials of containers and pods.
+    v4(Ipv4Addr::new(169, 254, 169, 0), 24),
+    v4(Ipv4Addr::new(169, 254, 170, 0), 24),
+    // Amazon: metadata, and credentials of pods.
+    v6(Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0), 32),
+    // Google.
+    v6(Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254), 128),
+    // Azure.
+    v4(Ipv4Addr::new(168, 63, 129, 16), 32),
+    // Alibaba.
+    v4(Ipv4Addr::new(100, 100, 100, 200), 32),
+    // Oracle: the older service, and the one of today.
+    v4(Ipv4Addr::new(192, 0, 0, 192), 32),
+    v6(Ipv6Addr::new(0xfd00, 0xc1, 0, 0, 0, 0, 0xa9fe, 0xa9fe), 128),
+    // Scaleway.
+    v6(Ipv6Addr::new(0xfd00, 0x42, 0, 0, 0, 0, 0, 0x42), 128),
+];
+
+const fn v4(address: Ipv4Addr, prefix: u8) -> Network {
+    let address = IpAddr::V4(address);
+    Network { address, prefix }
+}
+
+const fn v6(address: Ipv6Addr, prefix: u8) -> Network {
+    let address = IpAddr::V6(address);
+    Network { address, prefix }
+}
+
+/// Holds the networks that are open to checks all the same.
+#[derive(Debug, Default)]
+pub(super) struct Guard {
+    allowed: ArcSwap<Vec<Network>>,
+}
+
+impl Guard {
+    /// Replaces the networks that are open whatever they are.
+    pub(super) fn allow(&self, networks: Vec<Network>) {
+        self.allowed.store(networks.into());
+    }
+
+    /// Leaves out the addresses that checks may not reach.
+    ///
+    /// # Errors
+    /// None is left: the text names the first one, and the key that opens its network.
+    pub(super) fn admit(&self, mut addresses: Vec<SocketAddr>) -> Result<Vec<SocketAddr>, String> {
+        let first = addresses.first().copied();
+        addresses.retain(|address| self.is_open(address.ip()));
+        match first {
+            Some(address) if addresses.is_empty() => Err(format!(
+                "dial tcp {address}: checks do not reach link-local addresses and metadata services \
+                 of clouds, unless {KEY} has their network"
+            )),
+            _ => Ok(addresses),
+        }
+    }
+
+    fn is_open(&self, ip: IpAddr) -> bool {
+        !is_closed(ip, is_own) || self.allowed.load().iter().any(|it| it.contains(ip))
+    }
+}
+
+fn is_closed(ip: IpAddr, is_own: impl Fn(IpAddr) -> bool) -> bool {
+    let within = |network: &Network| network.contains(ip);
+    METADATA.iter().any(within) || (LINK_LOCAL.iter().any(within) && !is_own(ip))
+}
+
+/// Whether an interface of this machine has the address now; no if the system does not tell.
+fn is_own(ip: IpAddr) -> bool {
+    let ip = ip.to_canonical();
+    let has = |storage: SockaddrStorage| match ip {
+        IpAddr::V4(ip) => storage.as_sockaddr_in().is_some_and(|own| own.ip() == ip),
+        IpAddr::V6(ip) => storage.as_sockaddr_in6().is_some_and(|own| own.ip() == ip),
+    };
+    let found = nix::ifaddrs::getifaddrs();
+    found.is_ok_and(|mut found| found.any(|interface| interface.address.is_some_and(has)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn admitted(guard: &Guard, ip: &str) -> bool {
+        let address = SocketAddr::new(ip.parse().unwrap(), 80);
+        guard.admit(vec![address]).is_ok()
+    }
+
+    #[test]
+    fn link_local_and_metadata_addresses_are_closed_to_checks() {
+        let guard = Guard::default();
+        for ip in [
+            "169.254.169.254",
+            "169.254.0.1",
+            "::ffff:169.254.169.254",
+            "fe80::dead:1",
+            "febf::1",
+            "fd00:ec2::254",
+            "fd00:ec2::23",
+            "fd20:ce::254",
+            "168.63.129.16",
+            "100.100.100.200",
+            "::ffff:100.100.100.200",
+            "192.0.0.192",
+            "fd00:c1::a9fe:a9fe",
+            "fd00:42::42",
+        ] {
+            assert!(!admitted(&guard, ip), "{ip}");
+        }
+        for ip in [
+            "127.0.0.1",
+            "10.0.0.1",
+            "169.253.0.1",
+            "100.100.100.201",
+            "::1",
+            "fec0::1",
+            "fd00::1",
+        ] {
+            assert!(admitted(&guard, ip), "{ip}");
+        }
+    }
+
+    #[test]
+    fn link_local_addresses_of_this_machine_are_open_but_not_those_of_metadata() {
+        let open = |ip: &str, own| !is_closed(ip.parse().unwrap(), |_| own);
+        for ip in ["169.254.20.10", "::ffff:169.254.20.10", "fe80::1"] {
+            assert!(open(ip, true) && !open(ip, false), "{ip}");
+        }
+        for ip in ["169.254.169.254", "169.254.170.23", "fd00:ec2::23"] {
+            assert!(!open(ip, true), "{ip}");
+        }
+        for (ip, own) in [
+            ("127.0.0.1", true),
+            ("::ffff:127.0.0.1", true),
+            ("192.0.2.1", false),
+        ] {
+            assert_eq!(is_own(ip.parse().unwrap()), own, "{ip}");
+        }
+    }
+
+    #[test]
+    fn a_network_that_is_allowed_opens_its_addresses_only() {
+        let guard = Guard::default();
+        guard.allow(vec!["169.254.7.0/24".parse().unwrap()]);
+        assert!(admitted(&guard, "169.254.7.9"));
+        assert!(admitted(&guard, "::ffff:169.254.7.9"));
+        assert!(!admitted(&guard, "169.254.169.254"));
+        guard.allow(Vec::new());
+        assert!(!admitted(&guard, "169.254.7.9"));
+    }
+
+    #[test]
+    fn a_name_keeps_those_of_its_addresses_that_are_open() {
+        let [closed, open] = ["169.254.169.254:80", "127.0.0.1:80"].map(|a| a.parse().unwrap());
+        let admitted = Guard::default().admit(vec![closed, open]);
+        assert_eq!(admitted, Ok(vec![open]));
+    }
+}

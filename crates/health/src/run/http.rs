@@ -1,0 +1,364 @@
+//! HTTP and HTTPS: the status of one request, after redirects that stay with the same peer.
+
+use http_body_util::Full;
+use hyper::body::Bytes;
+use hyper::header::{
+    ACCEPT, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, EXPECT, HOST, HeaderMap, HeaderName,
+    HeaderValue, LOCATION, TE, TRAILER, TRANSFER_ENCODING, UPGRADE, USER_AGENT,
+};
+use hyper::{Method, Request, Response, StatusCode};
+use url::{Position, Url};
+
+use herald_client::address::Target;
+use herald_client::exchange::{self, Body, Call};
+use herald_types::Status;
+
+use super::tls::{Protocol, Security};
+use super::{Outcome, Run, report, text};
+use crate::{Http, Report};
+
+/// Redirects that are followed.
+const REDIRECTS_MAX: u32 = 5;
+/// Octets of an answer's head.
+const HEAD_OCTETS_MAX: usize = 64 * 1024;
+/// Octets of the words behind an answer's status.
+const REASON_OCTETS_MAX: usize = 256;
+/// Services tell health checks from other requests by this name.
+const USER_AGENT_CHECK: HeaderValue = HeaderValue::from_static("Consul Health Check");
+const ACCEPT_TEXT: HeaderValue = HeaderValue::from_static("text/plain, text/*, */*");
+const CLOSE: HeaderValue = HeaderValue::from_static("close");
+/// Headers that belong to the connection or the framing of the request, which are not the check's.
+const FRAMING: [HeaderName; 7] = [
+    CONNECTION,
+    CONTENT_LENGTH,
+    EXPECT,
+    TE,
+    TRAILER,
+    TRANSFER_ENCODING,
+    UPGRADE,
+];
+
+/// One request.
+struct Ask {
+    method: Method,
+    url: Url,
+    headers: HeaderMap,
+    body: Bytes,
+}
+
+/// Judges the answer to the check's request, or to the last one that redirects ask for.
+pub(super) async fn run(run: Run<'_>, check: &Http) -> Outcome {
+    let invalid = |problem| format!("{} {:?}: {problem}", check.method, shown(&check.url));
+    let mut ask = Ask::new(check).map_err(invalid)?;
+    for _ in 0..=REDIRECTS_MAX {
+        let call = Call(ask.method.clone(), shown(ask.url.as_str()));
+        let failed = |problem: String| format!("{call}: {problem}");
+        let answer = send(run, check, &ask).await.map_err(failed)?;
+        let follows = !check.disable_redirects
+            && matches!(answer.status().as_u16(), 301 | 302 | 303 | 307 | 308);
+        let Some(location) = answer.headers().get(LOCATION).filter(|_| follows) else {
+            return Ok(judge(run, check, answer).await);
+        };
+        let location = String::from_utf8_lossy(location.as_bytes());
+        ask = ask.redirect(answer.status(), &location).map_err(failed)?;
+    }
+    let call = Call(ask.method, shown(ask.url.as_str()));
+    Err(format!("{call}: stopped after {REDIRECTS_MAX} redirects"))
+}
+
+/// Sends one request and reads the head of its answer.
+async fn send(run: Run<'_>, check: &Http, ask: &Ask) -> Result<Response<Body>, String> {
+    let name = &check.tls_server_name;
+    let security = Security::new(check.tls_skip_verify, name, Protocol::Http1);
+    let security = (ask.url.scheme() == "https").then_some(security);
+    let late = |limit| format!("tls: no handshake within {limit:?}");
+    let stream = run.connect(&ask.target()?, security, late).await?;
+    let sent = exchange::send(stream, ask.request()?, Some(HEAD_OCTETS_MAX));
+    run.answer(sent).await
+}
+
+async fn judge(run: Run<'_>, check: &Http, mut answer: Response<Body>) -> Report {
+    let code = answer.status();
+    let status = match code {
+        code if code.is_success() => Status::Passing,
+        StatusCode::TOO_MANY_REQUESTS => Status::Warning,
+        _ => Status::Critical,
+    };
+    // The status is shown as the peer wrote it, as in `404 Not Found`.
+    let reason = match answer.extensions().get::<hyper::ext::ReasonPhrase>() {
+        Some(own) => text(own.as_bytes(), REASON_OCTETS_MAX),
+        None => code.canonical_reason().unwrap_or_default().to_owned(),
+    };
+    let said = format!("{} {reason}", code.as_u16());
+    let mut body = Vec::new();
+    let reading = async {
+        while body.len() < run.octets_max
+            && let Ok(Some(octets)) = answer.body_mut().next().await
+        {
+            body.extend(octets.iter().take(run.octets_max - body.len()));
+        }
+    };
+    // The head decides; a body that does not end in time is shown as far as it came.
+    run.deadline.within(reading).await;
+    let (method, said) = (&check.method, said.trim_end());
+    let (url, body) = (shown(&check.url), text(&body, run.octets_max));
+    let output = format!("HTTP {method} {url}: {said} Output: {body}");
+    report(status, output)
+}
+
+/// A URL for the check's output: without the password.
+fn shown(url: &str) -> String {
+    match Url::parse(url) {
+        Ok(mut parsed) if parsed.password().is_some() => {
+            // Only URLs that cannot have a password refuse to change it.
+            let _ = parsed.set_password(Some("xxxxx"));
+            parsed.into()
+        }
+        Ok(_) => url.to_owned(),
+        // What is no URL may still have a password in it.
+        Err(_) => match url.rsplit_once('@') {
+            Some((_, rest)) => format!("xxxxx@{rest}"),
+            None => url.to_owned(),
+        },
+    }
+}
+
+impl Http {
+    /// Finds the mistakes that would fail every request.
+    pub fn validate(&self) -> Result<(), String> {
+        Ask::new(self)?.target().map(drop)
+    }
+}
+
+impl Ask {
+    fn new(check: &Http) -> Result<Self, String> {
+        let url = Url::parse(&check.url).map_err(|error| error.to_string())?;
+        let method = Method::from_bytes(check.method.as_bytes())
+            .map_err(|_| "the method has characters that no method may have".to_owned())?;
+        Ok(Self {
+            method,
+            headers: headers(check, &url)?,
+            url,
+            body: Bytes::copy_from_slice(check.body.as_bytes()),
+        })
+    }
+
+    /// The request that a redirect asks for. It stays with the same host and port: a client that can
+    /// register a check must not make this machine ask others by way of a service of its own.
+    fn redirect(mut self, status: StatusCode, location: &str) -> Result<Self, String> {
+        let refused = |why: &str| format!("redirect to {location:?} is not followed: {why}");
+        let url = self.url.join(location);
+        let url = url.map_err(|error| refused(&error.to_string()))?;
+        if url.host_str() != self.url.host_str()
+            || url.port_or_known_default() != self.url.port_or_known_default()
+            || !matches!(url.scheme(), "http" | "https")
+        {
+            return Err(refused("it leads to another host or port"));
+        }
+        if self.url.scheme() == "https" && url.scheme() != "https" {
+            // The headers of the check may hold secrets.
+            return Err(refused("it leaves TLS"));
+        }
+        // A method that may have changed something is not repeated (RFC 9110 §15.4.2 to §15.4.4).
+        if !matches!(status.as_u16(), 307 | 308) && self.method != Method::HEAD {
+            self.method = Method::GET;
+            self.body = Bytes::new();
+        }
+        Ok(Self { url, ..self })
+    }
+
+    fn target(&self) -> Result<Target, String> {
+        if !matches!(self.url.scheme(), "http" | "https") {
+            let scheme = self.url.scheme();
+            return Err(format!("unsupported protocol scheme {scheme:?}"));
+        }
+        let host = self.url.host_str().ok_or("no Host in request URL")?;
+        let port = self.url.port_or_known_default().unwrap_or(80);
+        Ok(Target::new(host, port))
+    }
+
+    fn request(&self) -> Result<Request<Full<Bytes>>, String> {
+        let mut request = Request::builder()
+            .method(self.method.clone())
+            .uri(&self.url[Position::BeforePath..Position::AfterQuery])
+            .body(Full::new(self.body.clone()))
+            .map_err(|error| error.to_string())?;
+        request.headers_mut().clone_from(&self.headers);
+        Ok(request)
+    }
+}
+
+/// The check's own headers, and those that it leaves to herald.
+fn headers(check: &Http, url: &Url) -> Result<HeaderMap, String> {
+    let mut headers = HeaderMap::new();
+    let invalid = |name: &str| format!("header {name:?} has characters that no header may have");
+    for (name, values) in &check.header {
+        let key: HeaderName = name.parse().map_err(|_| invalid(name))?;
+        if FRAMING.contains(&key) {
+            continue;
+        }
+        for value in values {
+            let value = HeaderValue::from_str(value).map_err(|_| invalid(name))?;
+            let added = headers.try_append(&key, value);
+            added.map_err(|_| "too many headers".to_owned())?;
+        }
+    }
+    let host = &url[Position::BeforeHost..Position::AfterPort];
+    let host = HeaderValue::from_str(host).map_err(|_| invalid("Host"))?;
+    for (name, value) in [
+        (HOST, host),
+        (USER_AGENT, USER_AGENT_CHECK),
+        (ACCEPT, ACCEPT_TEXT),
+        (CONNECTION, CLOSE),
+    ] {
+        headers.entry(name).or_insert(value);
+    }
+    if !url.username().is_empty() && !headers.contains_key(AUTHORIZATION) {
+        headers.insert(AUTHORIZATION, basic(url));
+    }
+    Ok(headers)
+}
+
+/// Name and password of a URL as credentials (RFC 7617 §2).
+fn basic(url: &Url) -> HeaderValue {
+    let decode = |part: &str| decode_percent(part.as_bytes());
+    let mut pair = decode(url.username());
+    pair.push(b':');
+    pair.extend(decode(url.password().unwrap_or_default()));
+    let value = format!("Basic {}", data_encoding::BASE64.encode(&pair));
+    HeaderValue::try_from(value).expect("base64 has no character that a header may not have")
+}
+
+/// Octets with `%XX` replaced by what it stands for (RFC 3986 §2.1).
+fn decode_percent(octets: &[u8]) -> Vec<u8> {
+    let digit = |octet: &u8| char::from(*octet).to_digit(16);
+    let mut decoded = Vec::with_capacity(octets.len());
+    let mut rest = octets;
+    while let [first, tail @ ..] = rest {
+        let pair = match tail {
+            [high, low, ..] if *first == b'%' => digit(high).zip(digit(low)),
+            _ => None,
+        };
+        let octet = pair.and_then(|(high, low)| u8::try_from(high * 16 + low).ok());
+        decoded.push(octet.unwrap_or(*first));
+        rest = match octet {
+            Some(_) => tail.get(2..).unwrap_or_default(),
+            None => tail,
+        };
+    }
+    decoded
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(url: &str) -> Http {
+        Http {
+            url: url.into(),
+            header: Vec::new(),
+            method: "POST".into(),
+            body: "body".into(),
+            tls_skip_verify: false,
+            tls_server_name: "".into(),
+            disable_redirects: false,
+        }
+    }
+
+    fn ask(url: &str) -> Ask {
+        Ask::new(&check(url)).unwrap()
+    }
+
+    #[test]
+    fn redirects_stay_with_the_same_host_and_port() {
+        for location in [
+            "http://169.254.169.254/latest/meta-data",
+            "http://web:81/",
+            "https://web/",
+            "file:///etc/passwd",
+            "//other/x",
+            "http://[::1",
+        ] {
+            let error = ask("http://web/health")
+                .redirect(StatusCode::FOUND, location)
+                .err()
+                .unwrap();
+            assert!(error.contains("not followed"), "{location}: {error}");
+        }
+        for (location, url) in [
+            ("/ready?x=1", "http://web/ready?x=1"),
+            ("http://WEB:80/a", "http://web/a"),
+            ("b", "http://web/b"),
+        ] {
+            let next = ask("http://web/health").redirect(StatusCode::FOUND, location);
+            assert_eq!(next.unwrap().url.as_str(), url);
+        }
+    }
+
+    #[test]
+    fn redirects_do_not_leave_tls() {
+        let redirect = |url: &str, location| ask(url).redirect(StatusCode::FOUND, location);
+        let error = redirect("https://web:8443/", "http://web:8443/").err();
+        assert!(error.unwrap().contains("leaves TLS"));
+        assert!(redirect("http://web:8443/", "https://web:8443/").is_ok());
+    }
+
+    #[test]
+    fn only_some_redirects_repeat_the_method() {
+        for (status, method, body) in [(302, "GET", ""), (303, "GET", ""), (307, "POST", "body")] {
+            let status = StatusCode::from_u16(status).unwrap();
+            let next = ask("http://web/a").redirect(status, "/b").unwrap();
+            assert_eq!(
+                (next.method.as_str(), &*next.body),
+                (method, body.as_bytes())
+            );
+        }
+    }
+
+    #[test]
+    fn a_check_may_set_every_header_but_those_of_the_framing() {
+        let mut own = check("http://web:8080/");
+        own.header = [
+            ("host", vec!["other"]),
+            ("X-A", vec!["1", "2"]),
+            ("Content-Length", vec!["99"]),
+            ("Accept", vec!["application/json"]),
+        ]
+        .map(|(name, values)| {
+            let values = values.into_iter().map(str::to_owned).collect();
+            (name.to_owned(), values)
+        })
+        .into();
+        let headers = headers(&own, &Url::parse(&own.url).unwrap()).unwrap();
+        let value = |name: &str| headers.get(name).map(|value| value.to_str().unwrap());
+        assert_eq!(value("host"), Some("other"));
+        assert_eq!(value("accept"), Some("application/json"));
+        assert_eq!(value("user-agent"), Some("Consul Health Check"));
+        assert_eq!(value("content-length"), None);
+        assert_eq!(headers.get_all("x-a").iter().count(), 2);
+        own.header = vec![("a b".to_owned(), vec![])];
+        assert!(Ask::new(&own).is_err());
+    }
+
+    #[test]
+    fn credentials_of_the_url_are_sent_and_not_shown() {
+        let url = "http://us%65r:p%40ss@web/x";
+        let value = headers(&check(url), &Url::parse(url).unwrap()).unwrap();
+        let value = value.get(AUTHORIZATION).unwrap();
+        assert_eq!(value, "Basic dXNlcjpwQHNz");
+        assert!(!shown(url).contains("p%40ss"), "{}", shown(url));
+        assert_eq!(shown("http://web/a b"), "http://web/a b");
+        assert_eq!(shown("http://us:secret@[::1/x"), "xxxxx@[::1/x");
+    }
+
+    #[test]
+    fn other_schemes_are_refused() {
+        for url in ["file:///etc/passwd", "ftp://web/", "unix:/x"] {
+            assert!(ask(url).target().is_err(), "{url}");
+        }
+        assert_eq!(
+            ask("https://[::1]/").target().unwrap().to_string(),
+            "[::1]:443"
+        );
+    }
+}

@@ -1,0 +1,297 @@
+//! Runs a program in place of a command: that of `lock`, `watch` or `container`.
+//!
+//! The program shares the command's output, and its group gets the command's signals. It gets the terminal at
+//! once if that is its input, else when it first needs it: until then a pager or a calling script keeps it.
+//!
+//! **Invariant**: the program's group is killed if this process drops it or dies before the program's end.
+//! **Invariant**: the terminal never leaves a program stopped while this process runs on.
+//! **Invariant**: waiting reaps every child of this process, so only one program may run at a time.
+
+use std::io::{self, IsTerminal as _, Write as _};
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::{ChildStdin, ExitStatus, Stdio};
+use std::time::Duration;
+
+use nix::sys::signal::Signal::{
+    self, SIGCHLD, SIGCONT, SIGINT, SIGKILL, SIGQUIT, SIGSTOP, SIGTERM, SIGTSTP, SIGTTIN, SIGTTOU,
+};
+use nix::unistd::getpgrp;
+use rustix::process::{WaitOptions, wait};
+use tokio::time::{sleep, timeout};
+
+use super::group::Group;
+use super::signals::{Signals, has_job_control, is_fatal, suspend};
+use super::terminal::{self, TerminalLoan};
+
+/// Time from SIGTERM to SIGKILL.
+const GRACE: Duration = Duration::from_secs(5);
+/// Time between two checks whether a terminated group has ended.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Time between two checks whether a process other than the group's leader waits for the terminal.
+const TERMINAL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The standard input of a program.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Input {
+    Null,
+    Inherited,
+    /// A pipe: see [`Foreground::take_stdin`].
+    Piped,
+}
+
+/// How a command treats signals while its program runs.
+#[derive(Clone, Copy, Debug)]
+pub struct SignalPolicy {
+    /// Chooses the signals that end [`Foreground::wait`]. The program gets the others.
+    pub interrupts: fn(Signal) -> bool,
+    /// Whether job control may stop the command along with its program.
+    pub may_suspend: bool,
+}
+
+/// The result of waiting for a program.
+#[derive(Debug)]
+pub enum Outcome {
+    /// The program has ended.
+    Ended(ExitStatus),
+    /// The command is to end. The caller must [`Foreground::terminate`] the program.
+    Interrupted,
+    /// The program needs the terminal, which another job has. The caller must terminate it.
+    NeedsTerminal,
+}
+
+/// The end of a program that was told to end.
+#[derive(Debug)]
+pub struct Termination {
+    pub status: ExitStatus,
+    /// Whether the group outlasted the grace period and got SIGKILL.
+    pub was_killed: bool,
+}
+
+/// A running program.
+#[derive(Debug)]
+pub struct Foreground {
+    group: Group,
+    policy: SignalPolicy,
+    stdin: Option<ChildStdin>,
+    loan: Option<TerminalLoan>,
+    /// The exit status of the group's leader, once it is reaped.
+    status: Option<ExitStatus>,
+    /// Whether this process has sent the group a signal that may end it.
+    was_signalled: bool,
+    sentinel: Option<ChildStdin>,
+}
+
+impl Foreground {
+    /// Starts `args` with `variables` added to the environment. [`Signals::listen`] must come first, or the
+    /// end of a quick program is missed.
+    ///
+    /// # Errors
+    /// The program cannot be started.
+    pub fn start(
+        args: &[String],
+        variables: &[(&str, &str)],
+        input: Input,
+        policy: SignalPolicy,
+    ) -> io::Result<Self> {
+        let mut command = Group::command(args)?;
+        command.envs(variables.iter().copied()).stdin(match input {
+            Input::Null => Stdio::null(),
+            Input::Inherited => Stdio::inherit(),
+            Input::Piped => Stdio::piped(),
+        });
+        let child = Signals::spawn(&mut command)?;
+        let mut program = Self {
+            group: Group::led_by(child.id()),
+            policy,
+            stdin: child.stdin,
+            loan: None,
+            status: None,
+            was_signalled: false,
+            sentinel: None,
+        };
+        if input == Input::Inherited && io::stdin().is_terminal() {
+            program.lend_terminal();
+        }
+        // The kernel ends all processes of a container with its first one. An image without a shell has to do
+        // without the sentinel.
+        if std::process::id() != 1 {
+            program.sentinel = sentinel(program.group).ok().flatten();
+        }
+        Ok(program)
+    }
+
+    /// Returns the process id of the program.
+    pub fn id(&self) -> i32 {
+        self.group.0.as_raw()
+    }
+
+    /// Takes the pipe of [`Input::Piped`].
+    pub fn take_stdin(&mut self) -> Option<ChildStdin> {
+        self.stdin.take()
+    }
+
+    /// Waits for the program's end, and passes signals and the terminal on meanwhile. Cancel safe.
+    pub async fn wait(&mut self, signals: &mut Signals) -> Outcome {
+        loop {
+            let stop = self.reap();
+            if let Some(status) = self.status {
+                return self.finish(status).await;
+            }
+            if stop.is_some_and(|signal| !self.resume(signal)) {
+                return Outcome::NeedsTerminal;
+            }
+            // The terminal stops the whole group, but a leader such as `timeout` ignores that.
+            let may_need_terminal = self.loan.is_none() && terminal::open().is_some();
+            let signal = tokio::select! {
+                biased;
+                signal = signals.next() => signal,
+                () = sleep(TERMINAL_INTERVAL), if may_need_terminal => {
+                    if self.group.waits_for_terminal() && !self.resume(SIGTTIN) {
+                        return Outcome::NeedsTerminal;
+                    }
+                    continue;
+                }
+            };
+            match signal {
+                signal if (self.policy.interrupts)(signal) => return Outcome::Interrupted,
+                SIGTSTP if self.may_suspend() => {
+                    self.group.signal(SIGTSTP);
+                    self.loan = None;
+                    suspend();
+                    self.group.signal(SIGCONT);
+                }
+                // SIGTTIN and SIGTTOU are about another process of this group, such as a pager.
+                SIGCHLD | SIGTSTP | SIGTTIN | SIGTTOU => {}
+                signal => {
+                    self.was_signalled |= is_fatal(signal);
+                    self.group.signal(signal);
+                }
+            }
+        }
+    }
+
+    /// Sends the group SIGTERM, and SIGKILL after 5 s, and waits for its end.
+    pub async fn terminate(&mut self) -> Termination {
+        self.was_signalled = true;
+        self.group.signal(SIGTERM);
+        // A stopped process acts on no signal but SIGKILL.
+        self.group.signal(SIGCONT);
+        let group_end = async {
+            self.reap();
+            // A shell ends at once, while the programs that it has started may still clean up.
+            while self.group.exists() {
+                sleep(POLL_INTERVAL).await;
+                self.reap();
+            }
+        };
+        let was_killed = timeout(GRACE, group_end).await.is_err();
+        if was_killed {
+            self.group.signal(SIGKILL);
+        }
+        loop {
+            self.reap();
+            if let Some(status) = self.status {
+                self.loan.take().inspect(TerminalLoan::restore_modes);
+                return Termination { status, was_killed };
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Cleans up after the group's leader has ended.
+    async fn finish(&mut self, status: ExitStatus) -> Outcome {
+        let signal = status
+            .signal()
+            .and_then(|number| Signal::try_from(number).ok());
+        let is_typed = |signal: &Signal| {
+            matches!(signal, SIGINT | SIGQUIT) && self.loan.is_some() && !self.was_signalled
+        };
+        let typed = signal.filter(is_typed);
+        // A signal may have ended a shell and not its workers. What a program leaves behind by itself stays.
+        if self.was_signalled || status.signal().is_some() {
+            self.terminate().await;
+        }
+        self.loan = None;
+        if let Some(signal) = typed {
+            // Without the loan, ^C would have reached this group, and with it a script that runs the command.
+            Group(getpgrp()).signal(signal);
+            if (self.policy.interrupts)(signal) {
+                return Outcome::Interrupted;
+            }
+        }
+        Outcome::Ended(status)
+    }
+
+    /// Reaps all children that have ended, adopted orphans too. Returns the signal
+    /// that has stopped the program, if any.
+    fn reap(&mut self) -> Option<Signal> {
+        let mut stop = None;
+        while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG | WaitOptions::UNTRACED) {
+            if pid.as_raw_pid() != self.id() {
+                continue;
+            }
+            let status = ExitStatus::from_raw(status.as_raw());
+            match status.stopped_signal() {
+                Some(number) => stop = Signal::try_from(number).ok(),
+                None => self.status = Some(status),
+            }
+        }
+        stop
+    }
+
+    /// Lets a program go on that `signal` has stopped. Returns `false` if it cannot.
+    fn resume(&mut self, signal: Signal) -> bool {
+        // Whoever sends SIGSTOP, such as a debugger, also resumes the program.
+        if signal == SIGSTOP {
+            return true;
+        }
+        let lacks_terminal = signal != SIGTSTP && !self.lend_terminal();
+        let is_typed = signal == SIGTSTP && self.loan.is_some();
+        if (lacks_terminal || is_typed) && self.may_suspend() {
+            // The shell knows only this group as its job. It reports the stop, and `fg` ends it.
+            self.loan = None;
+            Group(getpgrp()).signal(SIGSTOP);
+        } else if lacks_terminal {
+            return false;
+        }
+        self.group.signal(SIGCONT);
+        true
+    }
+
+    /// Moves the program to the foreground, and tells whether it is there.
+    fn lend_terminal(&mut self) -> bool {
+        if !self.loan.as_ref().is_some_and(TerminalLoan::is_current) {
+            // The old loan goes first, or its end would undo the new one.
+            self.loan = None;
+            self.loan = TerminalLoan::begin(self.group);
+        }
+        self.loan.is_some()
+    }
+
+    fn may_suspend(&self) -> bool {
+        self.policy.may_suspend && has_job_control()
+    }
+}
+
+impl Drop for Foreground {
+    fn drop(&mut self) {
+        if self.status.is_none() {
+            self.group.signal(SIGKILL);
+        }
+        if let Some(sentinel) = &mut self.sentinel {
+            // This fails only if the sentinel has gone already.
+            drop(sentinel.write_all(b"\n"));
+        }
+    }
+}
+
+/// Starts a shell that kills `group` if the returned pipe closes without a line, as when this process gets SIGKILL.
+fn sentinel(group: Group) -> io::Result<Option<ChildStdin>> {
+    let script = format!("read -r line || kill -s KILL -- -{}", group.0);
+    let mut command = Group::command(&["/bin/sh".to_owned(), "-c".to_owned(), script])?;
+    command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
+    Ok(command.spawn()?.stdin)
+}

@@ -1,0 +1,226 @@
+//! Runs child programs. Each leads a process `group`, so that it can be ended with everything it started.
+//!
+//! A [`Foreground`] program stands in for a command, and gets its `signals` and its `terminal`. A [`Program`] runs
+//! in the background of an agent, for a check, a watch or `herald exec`. Its output and errors share one pipe and
+//! keep their order. What it leaves behind may hold that pipe open: nothing waits for that, and `drain` reads it.
+//!
+//! **Invariant**: a program that is dropped before its end is killed with all of its group.
+
+mod drain;
+mod foreground;
+mod group;
+mod signals;
+mod tail;
+mod terminal;
+
+use std::io;
+use std::process::{ExitStatus, Stdio};
+
+use nix::sys::signal::Signal;
+use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
+use nix::unistd;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::unix::pipe::Receiver;
+use tokio::process::{Child, Command};
+use tokio::signal::unix::{self, SignalKind};
+
+use herald_base::log::optional;
+use herald_client::exchange::{drive, reason};
+
+pub use foreground::{Foreground, Input, Outcome, SignalPolicy};
+use group::Group;
+pub use signals::{Signals, is_fatal};
+pub(crate) use tail::Tail;
+
+/// Octets read at a time.
+const READ_OCTETS: usize = 8 * 1024;
+/// Most reads once a program has ended: enough for what a pipe may hold, with some to spare.
+const LAST_READS_MAX: usize = 128;
+
+/// The last output of a program that tried to use the terminal.
+const NO_TERMINAL: &str = "killed: a program that the agent runs cannot use the terminal\n";
+
+/// Variables of the agent that its programs do not get: its tokens, and what systemd tells the
+/// agent alone.
+const WITHHELD: [&str; 10] = [
+    "CONSUL_HTTP_AUTH",
+    "CONSUL_HTTP_TOKEN",
+    "CONSUL_HTTP_TOKEN_FILE",
+    "HERALD_HTTP_AUTH",
+    "HERALD_HTTP_TOKEN",
+    "HERALD_HTTP_TOKEN_FILE",
+    "LISTEN_FDNAMES",
+    "LISTEN_FDS",
+    "LISTEN_PID",
+    "NOTIFY_SOCKET",
+];
+
+/// A running program.
+#[derive(Debug)]
+pub struct Program {
+    child: Child,
+    /// `None` only during the drop.
+    pipe: Option<Receiver>,
+    /// SIGCHLD, if the agent has a terminal that could stop the program.
+    child_changes: Option<unix::Signal>,
+    /// Whether anything still holds the pipe open for writing.
+    is_open: bool,
+    last_reads: usize,
+}
+
+/// The next thing that a program does.
+#[derive(Debug)]
+pub enum Step {
+    /// It wrote these octets.
+    Output(Vec<u8>),
+    /// It has ended, and all of its output was given before.
+    End(ExitStatus),
+}
+
+/// Gives the arguments that have the user's shell run `script`.
+pub fn shell(script: &str) -> Vec<String> {
+    let shell = std::env::var("SHELL").ok().filter(|it| !it.is_empty());
+    let shell = shell.unwrap_or_else(|| "/bin/sh".to_owned());
+    vec![shell, "-c".to_owned(), script.to_owned()]
+}
+
+impl Program {
+    /// Starts the program that `args` name, with `variables` added to its environment.
+    ///
+    /// # Errors
+    /// The reason in the words of Go, which operators match on.
+    pub fn start(args: &[String], variables: &[(&str, &str)]) -> Result<Self, String> {
+        let [name, ..] = args else {
+            return Err("no program is given".to_owned());
+        };
+        let failed = |error: io::Error| {
+            let missing = error.kind() == io::ErrorKind::NotFound && !name.contains('/');
+            if missing {
+                format!("exec: {name:?}: executable file not found in $PATH")
+            } else {
+                let reason = reason(&error);
+                let reason = reason.strip_prefix("connect: ").unwrap_or(&reason);
+                format!("fork/exec {name}: {reason}")
+            }
+        };
+        let (read, write) = io::pipe().map_err(failed)?;
+        let pipe = Receiver::from_owned_fd(read.into()).map_err(failed)?;
+        let child_changes = terminal::open().and_then(|_| unix::signal(SignalKind::child()).ok());
+        let mut command = Command::from(Group::command(args).map_err(failed)?);
+        for variable in WITHHELD {
+            command.env_remove(variable);
+        }
+        let child = command
+            .envs(variables.iter().copied())
+            .stdin(Stdio::piped())
+            .stderr(write.try_clone().map_err(failed)?)
+            .stdout(write)
+            .kill_on_drop(true)
+            .spawn()
+            .map_err(failed)?;
+        // It holds this process's ends for writing.
+        drop(command);
+        Ok(Self {
+            child,
+            pipe: Some(pipe),
+            child_changes,
+            is_open: true,
+            last_reads: 0,
+        })
+    }
+
+    /// Gives the program `input`, and waits for its status and the last `octets_max` octets of its output.
+    ///
+    /// # Errors
+    /// The system does not tell how the program ended.
+    pub async fn finish(
+        mut self,
+        input: &[u8],
+        octets_max: usize,
+    ) -> Result<(ExitStatus, String), String> {
+        let stdin = self.child.stdin.take();
+        let feed = async {
+            if let Some(mut stdin) = stdin {
+                // A program that does not read its input is not at fault.
+                drop(stdin.write_all(input).await);
+            }
+        };
+        let end = async {
+            let mut tail = Tail::new(octets_max);
+            loop {
+                match self.step().await? {
+                    Step::Output(octets) => tail.push(&octets),
+                    Step::End(status) => return Ok((status, tail.into_text())),
+                }
+            }
+        };
+        drive(end, feed).await
+    }
+
+    /// Closes the program's input, and waits for its next step. Giving up the wait loses nothing.
+    ///
+    /// # Errors
+    /// The system does not tell how the program ended.
+    pub async fn step(&mut self) -> Result<Step, String> {
+        let mut buffer = vec![0; READ_OCTETS];
+        let pipe = self.pipe.as_mut().expect("only the drop takes the pipe");
+        let count = loop {
+            let child_change = async { self.child_changes.as_mut()?.recv().await };
+            tokio::select! {
+                biased;
+                ended = self.child.wait() => {
+                    let status = ended.map_err(|it| format!("cannot wait for the program: {it}"))?;
+                    self.last_reads += 1;
+                    // Not through the runtime, which may not know yet that the pipe has something.
+                    match unistd::read(&*pipe, &mut buffer) {
+                        Ok(count @ 1..) if self.last_reads <= LAST_READS_MAX => break count,
+                        _ => return Ok(Step::End(status)),
+                    }
+                }
+                Some(()) = child_change => if kill_if_stopped_by_terminal(&self.child) {
+                    return Ok(Step::Output(NO_TERMINAL.into()));
+                },
+                read = pipe.read(&mut buffer), if self.is_open => match read {
+                    Ok(0) | Err(_) => self.is_open = false,
+                    Ok(count) => break count,
+                },
+            }
+        };
+        buffer.truncate(count);
+        Ok(Step::Output(buffer))
+    }
+}
+
+impl Drop for Program {
+    fn drop(&mut self) {
+        // A child has an id only until it is reaped, so the number still belongs to its group.
+        if let Some(id) = self.child.id() {
+            Group::led_by(id).signal(Signal::SIGKILL);
+        }
+        if let Some(pipe) = self.pipe.take() {
+            optional(
+                "reading the output of a program's daemon",
+                drain::discard(pipe),
+            );
+        }
+    }
+}
+
+/// Kills the group of a child that waits for the terminal, as `sudo` and `ssh` do. It would never get it.
+fn kill_if_stopped_by_terminal(child: &Child) -> bool {
+    let Some(group) = child.id().map(Group::led_by) else {
+        return false;
+    };
+    let status = waitid(
+        Id::Pid(group.0),
+        WaitPidFlag::WSTOPPED | WaitPidFlag::WNOHANG,
+    );
+    let is_stopped = matches!(
+        status,
+        Ok(WaitStatus::Stopped(_, Signal::SIGTTIN | Signal::SIGTTOU))
+    );
+    if is_stopped {
+        group.signal(Signal::SIGKILL);
+    }
+    is_stopped
+}

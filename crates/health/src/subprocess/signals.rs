@@ -1,0 +1,113 @@
+//! Catches the signals of a command that runs programs in the foreground.
+//!
+//! Real-time signals keep their default action, since safe code cannot send them on.
+
+use std::future::poll_fn;
+use std::io;
+use std::process::{Child, Command};
+use std::task::Poll;
+
+use nix::sys::prctl::set_child_subreaper;
+use nix::sys::signal::Signal::{
+    SIGBUS, SIGCHLD, SIGCONT, SIGFPE, SIGILL, SIGINT, SIGKILL, SIGPIPE, SIGSEGV, SIGSTOP, SIGSYS,
+    SIGTERM, SIGTRAP, SIGTSTP, SIGTTIN, SIGTTOU, SIGURG, SIGWINCH,
+};
+use nix::sys::signal::{SigSet, Signal, raise};
+use nix::unistd::{getpgrp, getsid};
+use rustix::process::{WaitOptions, wait};
+use tokio::signal::unix::{self, SignalKind};
+
+/// Signals that cannot be caught, or that report a fault of this process itself.
+const UNCAUGHT: [Signal; 9] = [
+    SIGKILL, SIGSTOP, SIGBUS, SIGFPE, SIGILL, SIGPIPE, SIGSEGV, SIGSYS, SIGTRAP,
+];
+/// Signals that are caught even if the parent process had them ignored.
+const ALWAYS_CAUGHT: [Signal; 3] = [SIGCHLD, SIGINT, SIGTERM];
+
+/// All signals that this process gets. It must stay on the thread that made it.
+#[derive(Debug)]
+pub struct Signals(Vec<(Signal, unix::Signal)>);
+
+impl Signals {
+    /// Catches signals for the rest of this process's life. Those that it was started to ignore, as under
+    /// `nohup`, stay ignored here and in its programs. It also adopts their orphans from now on.
+    ///
+    /// # Errors
+    /// The system refuses a signal handler.
+    pub fn listen() -> io::Result<Self> {
+        let ignored = ignored_mask().unwrap_or(0);
+        let mut listeners = Vec::new();
+        for signal in Signal::iterator().filter(|signal| !UNCAUGHT.contains(signal)) {
+            if ignored & (1 << (signal as i32 - 1)) == 0 || ALWAYS_CAUGHT.contains(&signal) {
+                listeners.push((signal, unix::signal(SignalKind::from_raw(signal as i32))?));
+            }
+        }
+        // This thread can then write to the terminal, and take it back, while a program has it.
+        SigSet::from(SIGTTOU).thread_block()?;
+        // A group exists until its orphans are reaped, and the init process of a container may never do that.
+        // Without this, the end of a group is only noticed later.
+        let _ = set_child_subreaper(true);
+        Ok(Self(listeners))
+    }
+
+    /// Waits for a signal that ends the command, while it runs no program. ^Z suspends it meanwhile.
+    pub async fn interrupted(&mut self) {
+        loop {
+            match self.next().await {
+                SIGTSTP if has_job_control() => suspend(),
+                // What earlier programs have left behind must not stay as zombies.
+                SIGCHLD => while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {},
+                signal if is_fatal(signal) => return,
+                _ => {}
+            }
+        }
+    }
+
+    /// Waits for the next signal. Cancel safe.
+    pub(super) async fn next(&mut self) -> Signal {
+        poll_fn(|context| {
+            let mut listeners = self.0.iter_mut();
+            let caught = listeners
+                .find_map(|(signal, it)| it.poll_recv(context).is_ready().then_some(*signal));
+            caught.map_or(Poll::Pending, Poll::Ready)
+        })
+        .await
+    }
+
+    /// Starts `command` without the signal that [`Signals::listen`] blocks: a child inherits the mask.
+    pub(super) fn spawn(command: &mut Command) -> io::Result<Child> {
+        let blocked = SigSet::from(SIGTTOU);
+        blocked.thread_unblock()?;
+        let child = command.spawn();
+        blocked.thread_block()?;
+        child
+    }
+}
+
+/// Whether the default action of `signal` ends a process.
+pub fn is_fatal(signal: Signal) -> bool {
+    !matches!(
+        signal,
+        SIGCHLD | SIGCONT | SIGTSTP | SIGTTIN | SIGTTOU | SIGURG | SIGWINCH
+    )
+}
+
+/// Whether a shell could resume this process. Nobody resumes the group of a session's leader.
+pub(super) fn has_job_control() -> bool {
+    getsid(None).is_ok_and(|session| session != getpgrp())
+}
+
+/// Stops this process, and returns when it is resumed.
+pub(super) fn suspend() {
+    // A process may always signal itself.
+    let _ = raise(SIGSTOP);
+}
+
+/// Returns the ignored signals, with signal 1 in the lowest bit. `sigaction` would need unsafe code.
+fn ignored_mask() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let mask = status
+        .lines()
+        .find_map(|line| line.strip_prefix("SigIgn:"))?;
+    u64::from_str_radix(mask.trim(), 16).ok()
+}

@@ -1,0 +1,79 @@
+//! Bodies of registrations at the agent.
+//!
+//! Decoding takes the fields as they are; `local` checks what they mean, with the texts that
+//! clients of Consul know.
+
+use herald_base::document::{Dialect, Fields};
+use herald_local::{CheckDefinition, CheckDraft, DraftError, ServiceDefinition, ServiceDraft};
+
+use crate::error::ApiError;
+use crate::extract::ApiBody;
+
+/// Body of `PUT /v1/agent/service/register`.
+#[derive(Debug)]
+pub(crate) struct ServiceBody(ServiceDraft);
+
+/// Body of `PUT /v1/agent/check/register`.
+#[derive(Debug)]
+pub(crate) struct CheckBody(CheckDraft);
+
+/// Body of `PUT /v1/agent/check/update/:id`.
+#[derive(Debug, Default, PartialEq)]
+pub(crate) struct UpdateBody {
+    /// The status, not yet checked.
+    pub(crate) status: String,
+    /// The output.
+    pub(crate) output: String,
+}
+
+impl ApiBody for ServiceBody {
+    const DIALECT: Dialect = Dialect::StrictBody;
+    const READER: fn(&mut Fields<'_>) -> Self = |fields| Self(ServiceDraft::from_fields(fields));
+}
+
+impl ServiceBody {
+    /// Checks what the fields mean.
+    ///
+    /// # Errors
+    /// 400: a value is not allowed.
+    pub(crate) fn validate(self) -> Result<ServiceDefinition, ApiError> {
+        let definition = self.0.validate()?;
+        let mut checks = definition.checks.iter();
+        checks.try_for_each(CheckDefinition::validate_url)?;
+        Ok(definition)
+    }
+}
+
+impl ApiBody for CheckBody {
+    const DIALECT: Dialect = Dialect::StrictBody;
+    const READER: fn(&mut Fields<'_>) -> Self = |fields| Self(CheckDraft::from_fields(fields));
+}
+
+impl CheckBody {
+    /// Checks what the fields of a check that is registered by itself mean.
+    ///
+    /// # Errors
+    /// 400: a value is not allowed.
+    pub(crate) fn validate(self) -> Result<CheckDefinition, ApiError> {
+        let definition = self.0.validate()?;
+        definition.validate_url()?;
+        Ok(definition)
+    }
+}
+
+impl From<DraftError> for ApiError {
+    fn from(error: DraftError) -> Self {
+        Self::bad_request(error.to_string())
+    }
+}
+
+impl ApiBody for UpdateBody {
+    const DIALECT: Dialect = Dialect::StrictBody;
+    const READER: fn(&mut Fields<'_>) -> Self = |fields| Self {
+        status: fields.get("Status"),
+        output: fields.get("Output"),
+    };
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,27 @@
+//! `?filter=` on the paths that an agent answers from its own memory.
+
+use axum::response::Response;
+
+use herald_api::filter::{Filter, FilterError, RowKind};
+
+use crate::Shared;
+use crate::error::ApiError;
+use crate::query::Query;
+
+/// Reads `?filter=`; `None` if it is missing or empty.
+pub(crate) fn filter_of(query: &Query, rows: RowKind) -> Result<Option<Filter>, FilterError> {
+    let text = query.get_filled("filter");
+    text.map(|text| Filter::parse(text, rows)).transpose()
+}
+
+/// The answer that `write` makes: where looking at a row takes long, on a thread of its own.
+pub(crate) async fn in_turn_if_costly(
+    app: &Shared,
+    filter: Option<Filter>,
+    write: impl FnOnce(Option<&Filter>) -> Response + Send + 'static,
+) -> Result<Response, ApiError> {
+    if filter.as_ref().is_some_and(Filter::is_costly) {
+        return Ok(app.turns.run(move || write(filter.as_ref())).await?);
+    }
+    Ok(write(filter.as_ref()))
+}

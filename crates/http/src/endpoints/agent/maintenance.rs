@@ -1,0 +1,149 @@
+//! Maintenance and drains: the paths of `/v1/agent` that keep this node or a service out of the answers.
+
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::http::StatusCode;
+
+use herald_base::clock;
+use herald_client::drain::{DrainReport, WAIT_DEFAULT, WAIT_MAX};
+use herald_local::{ChangeError, MaintenanceError, ServiceMaintenance};
+use herald_types::{CheckId, RequestContext, duration};
+
+use crate::Shared;
+use crate::error::ApiError;
+use crate::extract::Context;
+use crate::extract::Tail;
+use crate::json::Json;
+use crate::query::{Query, cut, parse_bool};
+use crate::routes::Routes;
+
+/// The notes of a drain's check, which `herald maint` and `herald explain` show.
+const DRAIN_REASON: &str = "drained until it is registered again, or `herald services drain -undo`";
+
+/// Adds the paths of this group.
+pub(crate) fn routes(routes: Routes) -> Routes {
+    routes
+        .write("/v1/agent/maintenance", node_maintenance)
+        .write_below("/v1/agent/service/maintenance/", service_maintenance)
+        .write_below("/v1/agent/service/drain/", drain)
+}
+
+/// `PUT /v1/agent/maintenance`: Begins or ends the maintenance of this node.
+///
+/// - `enable` (required): `true` begins the maintenance, `false` ends it.
+/// - `reason`: Text for the notes of the maintenance check.
+///
+/// # Errors
+/// 400: `enable` is missing or invalid.
+async fn node_maintenance(State(app): State<Shared>, query: Query) -> Result<StatusCode, ApiError> {
+    match app.local.node_maintenance(reason(&query)?).await {
+        Ok(()) => Ok(StatusCode::OK),
+        Err(ChangeError::Keep(error)) => Err(error.into()),
+    }
+}
+
+/// `PUT /v1/agent/service/maintenance/:id`: Begins or ends the maintenance of a service.
+///
+/// - `enable` (required): `true` begins the maintenance, `false` ends it.
+/// - `reason`: Text for the notes of the maintenance check.
+///
+/// # Errors
+/// 400: `enable` is missing or invalid. 404: the agent has no such service.
+async fn service_maintenance(
+    State(app): State<Shared>,
+    query: Query,
+    Tail(id): Tail,
+) -> Result<StatusCode, ApiError> {
+    require_id(&id)?;
+    switch(&app, &id, ServiceMaintenance::Manual, reason(&query)?).await?;
+    Ok(StatusCode::OK)
+}
+
+/// `PUT /v1/agent/service/drain/:id`: Begins or ends a drain, and waits for the servers.
+///
+/// The change stands also where servers do not confirm it in time.
+///
+/// - `enable` (required): `true` begins the drain, `false` ends it.
+/// - `wait`: Longest time to wait for the servers, such as `30s`.
+///
+/// Answer: object.
+///
+/// # Errors
+/// 400: `enable` is missing or invalid, or `wait` is too long. 404: the agent has no such service.
+async fn drain(
+    State(app): State<Shared>,
+    Context(context): Context,
+    query: Query,
+    Tail(id): Tail,
+) -> Result<Json<DrainReport>, ApiError> {
+    require_id(&id)?;
+    app.api.require_local(&context)?;
+    let (begins, deadline) = (is_enabled(&query)?, clock::now() + wait(&context)?);
+    let reason = begins.then_some(DRAIN_REASON);
+    let check = switch(&app, &id, ServiceMaintenance::Drain, reason).await?;
+    let node = app.local.node_name();
+    let (confirmed, unconfirmed) = app
+        .api
+        .confirm_check(&context, node, &check, begins, deadline)
+        .await;
+    Ok(Json(DrainReport {
+        confirmed,
+        unconfirmed,
+    }))
+}
+
+/// Begins a service's maintenance with a reason, or ends it without one. Gives the id of its check.
+async fn switch(
+    app: &Shared,
+    id: &str,
+    kind: ServiceMaintenance,
+    reason: Option<&str>,
+) -> Result<CheckId, ApiError> {
+    let unknown = || ApiError::not_found(format!("No service registered with ID {id:?}"));
+    // The id of the check has the registered spelling, whatever the request's is.
+    let state = app.local.state();
+    let service = id.parse().ok().and_then(|id| state.service(&id));
+    let service = service.ok_or_else(unknown)?.id.clone();
+    let switched = app.local.service_maintenance(&service, kind, reason).await;
+    switched.map_err(|error| match error {
+        ChangeError::Refused(MaintenanceError::Unknown(_)) => unknown(),
+        ChangeError::Refused(MaintenanceError::Id(error)) => {
+            ApiError::bad_request(error.to_string())
+        }
+        ChangeError::Keep(error) => error.into(),
+    })?;
+    Ok(kind
+        .check_id(&service)
+        .expect("a check had this id just now"))
+}
+
+fn require_id(id: &str) -> Result<(), ApiError> {
+    if id.is_empty() {
+        return Err(ApiError::bad_request("Missing service ID"));
+    }
+    Ok(())
+}
+
+/// Gives the reason, which may be empty, to go into maintenance; `None` to come out.
+fn reason(query: &Query) -> Result<Option<&str>, ApiError> {
+    Ok(is_enabled(query)?.then(|| query.get("reason").unwrap_or_default()))
+}
+
+fn is_enabled(query: &Query) -> Result<bool, ApiError> {
+    let enable = query.get("enable");
+    let enable = enable.ok_or_else(|| ApiError::bad_request("Missing value for enable"))?;
+    parse_bool(enable)
+        .ok_or_else(|| ApiError::bad_request(format!("Invalid value for enable: {}", cut(enable))))
+}
+
+fn wait(context: &RequestContext) -> Result<Duration, ApiError> {
+    let wait = context.wait.unwrap_or(WAIT_DEFAULT);
+    if wait > WAIT_MAX {
+        let [wait, most] = [wait, WAIT_MAX].map(duration::format);
+        return Err(ApiError::bad_request(format!(
+            "wait is {wait}, but at most {most} is allowed"
+        )));
+    }
+    Ok(wait)
+}

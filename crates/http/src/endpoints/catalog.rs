@@ -1,0 +1,323 @@
+//! `/v1/catalog`: nodes and services as registered, and registration past the agents.
+
+use axum::extract::State;
+use axum::http::{HeaderName, HeaderValue};
+use axum::response::{IntoResponse, Response};
+
+use herald_api::Excerpt;
+use herald_api::methods::catalog::{
+    ListDatacenters, ListNodes, ListServices, NodeServiceList, NodeServices, ServiceNodes,
+};
+use herald_api::methods::register::{Deregister, Register};
+use herald_api::wire::{DeregisterRequest, RegisterError, RegisterRequest};
+use herald_base::document::{Dialect, Fields};
+use herald_store::catalog::Deregistration;
+use herald_types::{Consistency, Failover, NodeName, RequestContext, SERF_HEALTH, Status};
+
+use super::agent::refusals::Caller;
+use crate::Shared;
+use crate::error::ApiError;
+use crate::extract::Context;
+use crate::extract::{ApiBody, ApiJson, Octets};
+use crate::json::{self, Json};
+use crate::read::{Get, look_up};
+use crate::routes::Routes;
+
+/// Names the node whose agent has what was removed, and brings it back.
+const OWNER: HeaderName = HeaderName::from_static("x-herald-owner");
+
+/// Adds the paths of this group.
+pub(crate) fn routes(routes: Routes) -> Routes {
+    routes
+        .write("/v1/catalog/register", register)
+        .write("/v1/catalog/deregister", deregister)
+        // `GET /v1/catalog/datacenters`: Lists the known datacenters.
+        // Answer: list of string.
+        .read("/v1/catalog/datacenters", look_up::<ListDatacenters>)
+        .read("/v1/catalog/nodes", nodes)
+        .read("/v1/catalog/services", services)
+        .read_below("/v1/catalog/service/", service)
+        .read_below("/v1/catalog/connect/", connect)
+        .read_below("/v1/catalog/node/", node)
+        .read_below("/v1/catalog/node-services/", node_services)
+}
+
+/// `PUT /v1/catalog/register`: Writes a node, a service and checks into the catalog.
+///
+/// The answer is `true` once the write is committed.
+///
+/// Body: `RegisterRequest`.
+/// Answer: boolean.
+///
+/// # Errors
+/// 400: a field is invalid. 429: the catalog is full, or too many writes wait. 500: there is no
+/// leader, or no quorum in time; the write may still be committed.
+async fn register(
+    State(app): State<Shared>,
+    caller: Caller,
+    Context(context): Context,
+    body: Result<Octets, ApiError>,
+) -> Result<Json<bool>, ApiError> {
+    let register = |body| put_entries(&app, context, body);
+    let registered = app
+        .refusals
+        .registration("registration of node", caller, body, register);
+    registered.await
+}
+
+async fn put_entries(
+    app: &Shared,
+    mut context: RequestContext,
+    body: RegisterRequest<'static>,
+) -> Result<Json<bool>, ApiError> {
+    let (datacenter, registration) = body.validate()?;
+    if let Some(service) = &registration.service {
+        Failover::of(&service.meta).map_err(|error| ApiError::bad_request(error.to_string()))?;
+    }
+    context.datacenter = datacenter;
+    app.api
+        .write(&context, Register::from(registration))
+        .await?;
+    Ok(Json(true))
+}
+
+/// `PUT /v1/catalog/deregister`: Removes a node, a service or a check from the catalog.
+///
+/// The answer is `true`, also if there was nothing to remove.
+///
+/// - `X-Herald-Owner`: The node whose agent is alive and will register the entry again.
+///
+/// Body: `DeregisterRequest`.
+/// Answer: boolean.
+///
+/// # Errors
+/// 400: a field is invalid. 500: there is no leader, or no quorum in time.
+async fn deregister(
+    State(app): State<Shared>,
+    Context(mut context): Context,
+    ApiJson(body): ApiJson<DeregisterRequest<'static>>,
+) -> Result<Response, ApiError> {
+    let (datacenter, deregistration) = body.validate()?;
+    context.datacenter = datacenter;
+    let owner = owner(&app, &context, &deregistration).await;
+    app.api
+        .write(&context, Deregister::by(None, deregistration))
+        .await?;
+    let mut response = Json(true).into_response();
+    if let Some(owner) = owner.and_then(|name| HeaderValue::from_str(name.as_str()).ok()) {
+        response.headers_mut().insert(OWNER, owner);
+    }
+    Ok(response)
+}
+
+/// The node that has what is to be removed, if its agent is alive.
+async fn owner(
+    app: &Shared,
+    context: &RequestContext,
+    deregistration: &Deregistration,
+) -> Option<NodeName> {
+    let name = deregistration.node();
+    let context = RequestContext {
+        consistency: Consistency::Stale,
+
+        ..context.clone()
+    };
+    // Without an answer the removal is tried all the same; its own error says what is wrong.
+    let state = app.api.excerpt(&context, Excerpt::Node(name)).await.ok()?;
+    let entry = state.catalog.node(name)?;
+    let there = match deregistration {
+        Deregistration::Node(_) => true,
+        Deregistration::Service(_, id) => entry.instance(id).is_some(),
+        Deregistration::Check(_, id) => entry.check(id).is_some(),
+    };
+    let alive = entry.check(&SERF_HEALTH.parse().ok()?)?.check.status == Status::Passing;
+    (there && alive).then(|| entry.node.name.clone())
+}
+
+/// `GET /v1/catalog/nodes?filter&near&node-meta`: Lists the nodes.
+///
+/// Answer: list of `Node`.
+async fn nodes(get: Get) -> Result<Response, ApiError> {
+    get.answer::<ListNodes>(&get.datacenter()?).await
+}
+
+/// `GET /v1/catalog/services?filter&node-meta&cached`: Lists the names of the services, each with
+/// its tags.
+///
+/// Answer: map of list of string.
+async fn services(get: Get) -> Result<Response, ApiError> {
+    let get = get.cacheable()?;
+    get.answer_with::<ListServices>(&get.datacenter()?, |mut rows| {
+        json::to_vec(&rows.next().unwrap_or_default())
+    })
+    .await
+}
+
+/// `GET /v1/catalog/service/:service?filter&near&node-meta&tag&cached`: Lists the instances of a
+/// service, whatever their health.
+///
+/// Answer: list of `ServiceNode`.
+async fn service(get: Get) -> Result<Response, ApiError> {
+    let get = get.cacheable()?;
+    get.answer::<ServiceNodes>(&get.service()?).await
+}
+
+/// `GET /v1/catalog/connect/:service`: Gives an empty list, since herald has no service mesh.
+///
+/// Answer: list of `ServiceNode`.
+async fn connect(get: Get) -> Result<Response, ApiError> {
+    get.answer_with::<ServiceNodes>(&get.service()?, |_| Ok(json::NO_ROWS.into()))
+        .await
+}
+
+/// `GET /v1/catalog/node/:node?filter`: Shows a node with its services by id.
+///
+/// An unknown node gives `null`.
+///
+/// Answer: optional `NodeServices`.
+async fn node(get: Get) -> Result<Response, ApiError> {
+    get.answer::<NodeServices>(&get.node()?).await
+}
+
+/// `GET /v1/catalog/node-services/:node?filter`: Shows a node with a list of its services.
+///
+/// The list is `[]` for a node without services, and `null` for an unknown node.
+///
+/// Answer: `NodeServiceList`.
+async fn node_services(get: Get) -> Result<Response, ApiError> {
+    let answer = get.answer_with::<NodeServiceList>(&get.node()?, |mut rows| {
+        let mut list = rows.next().unwrap_or_default();
+        if list.node.is_some() {
+            list.services.get_or_insert_default();
+        }
+        json::to_vec(&list)
+    });
+    answer.await
+}
+
+impl ApiBody for RegisterRequest<'_> {
+    const DIALECT: Dialect = Dialect::LenientBody;
+    const READER: fn(&mut Fields<'_>) -> Self = Self::from_fields;
+}
+
+impl ApiBody for DeregisterRequest<'_> {
+    const DIALECT: Dialect = Dialect::LenientBody;
+    const READER: fn(&mut Fields<'_>) -> Self = Self::from_fields;
+}
+
+impl From<RegisterError> for ApiError {
+    fn from(error: RegisterError) -> Self {
+        Self::bad_request(error.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::arbitrary;
+    use crate::extract::{decode_body, decode_noting};
+    use herald_store::catalog::{Deregistration, Registration};
+    use herald_types::{CheckType, Status, Weights};
+
+    const NAMES: &[&str] = &[
+        "Datacenter",
+        "ID",
+        "Node",
+        "Address",
+        "TaggedAddresses",
+        "NodeMeta",
+        "SkipNodeUpdate",
+        "Service",
+        "Tags",
+        "Port",
+        "Meta",
+        "Weights",
+        "Passing",
+        "Warning",
+        "EnableTagOverride",
+        "Check",
+        "Checks",
+        "CheckID",
+        "Name",
+        "Status",
+        "Notes",
+        "Output",
+        "ServiceID",
+        "Definition",
+        "Interval",
+        "Timeout",
+        "Header",
+        "TCP",
+        "HTTP",
+    ];
+
+    fn registered(body: &str) -> Result<Registration, ApiError> {
+        let body = decode_body::<RegisterRequest<'_>>(body.as_bytes())?;
+        Ok(body.validate().map(|(_, registration)| registration)?)
+    }
+
+    #[test]
+    fn what_is_left_out_has_its_default() {
+        let body = r#"{"node":"n","address":"10.0.0.1","datacenter":null,
+            "service":{"service":"web","weights":{"passing":3}},
+            "check":{"name":"c","serviceid":"web","definition":{"tcp":"x:1","interval":""}}}"#;
+        let registration = registered(body).unwrap();
+        let service = registration.service.unwrap();
+        assert_eq!(service.id.as_str(), "web");
+        assert_eq!(
+            service.weights,
+            Weights {
+                passing: 3,
+                warning: 0
+            }
+        );
+        let check = registration.checks.first().unwrap();
+        assert_eq!((check.id.as_str(), check.status), ("c", Status::Critical));
+        assert_eq!(check.check_type, CheckType::Tcp);
+        assert_eq!(check.definition.as_ref().unwrap().interval, None);
+    }
+
+    #[test]
+    fn a_misspelt_field_is_noted_and_one_that_others_know_is_not() {
+        let skipped = |body: &str| {
+            let noted = decode_noting::<RegisterRequest<'_>>(body.as_bytes());
+            noted.unwrap().1
+        };
+        let misspelt = r#"{"Node":"n","Service":{"Service":"web","Prot":80}}"#;
+        assert_eq!(
+            skipped(misspelt).as_deref(),
+            Some("Service.Prot (did you mean Port?)")
+        );
+        let read_before = r#"{"Node":"n","Partition":"","Service":{"Service":"web","Proxy":{"Mode":""},
+            "Connect":{},"CreateIndex":7},"Checks":[{"Name":"c","ServiceTags":[],"Type":"http",
+            "Definition":{"HTTP":"http://a/","Body":""}}]}"#;
+        assert_eq!(skipped(read_before), None);
+    }
+
+    #[test]
+    fn a_service_goes_before_a_check() {
+        let body = r#"{"Node":"n","ServiceID":"s","CheckID":"c"}"#;
+        let body = decode_body::<DeregisterRequest<'_>>(body.as_bytes()).unwrap();
+        let (_, deregistration) = body.validate().unwrap();
+        assert!(matches!(deregistration, Deregistration::Service(_, _)));
+    }
+
+    proptest! {
+        #[test]
+        fn any_json_registers_or_is_refused(body in arbitrary::body(NAMES)) {
+            if let Err(error) = registered(&body) {
+                prop_assert_eq!(error.status().as_u16(), 400);
+            }
+        }
+
+        #[test]
+        fn any_json_deregisters_or_is_refused(body in arbitrary::body(NAMES)) {
+            let decoded = decode_body::<DeregisterRequest<'_>>(body.as_bytes());
+            if let Err(error) = decoded.and_then(|body| Ok(body.validate()?)) {
+                prop_assert_eq!(error.status().as_u16(), 400);
+            }
+        }
+    }
+}

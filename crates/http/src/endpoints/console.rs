@@ -1,0 +1,177 @@
+//! `/v1/internal/ui`: the data of the console. Four paths are Consul's, the others herald's own.
+
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+
+use herald_api::methods::console::{
+    CatalogSummary, GetOverview, HistoryRequest, ListChanges, ListLocks, ListNodes, ListServices,
+    Overview, ServiceSummary,
+};
+use herald_api::methods::internal::{NodeDump, NodeInfo, ServiceDump};
+use herald_api::methods::status::Peers;
+use herald_api::wire::{DatacenterRequest, ServiceDumpRequest, decode, encode};
+use herald_api::{MethodError, ReadMeta, RowIter};
+use herald_types::{Consistency, MemberStatus};
+
+use crate::error::ApiError;
+use crate::json;
+use crate::read::Get;
+use crate::reply::without_consistency;
+use crate::routes::Routes;
+
+/// Adds the paths of this group.
+pub(crate) fn routes(routes: Routes) -> Routes {
+    routes
+        .read("/v1/internal/ui/services", services)
+        .read("/v1/internal/ui/nodes", nodes)
+        .read_below("/v1/internal/ui/node/", node)
+        .read("/v1/internal/ui/catalog-overview", catalog_overview)
+        .read("/v1/internal/ui/overview", overview)
+        .read("/v1/internal/ui/overview/services", service_health)
+        .read("/v1/internal/ui/overview/nodes", node_health)
+        .read("/v1/internal/ui/locks", locks)
+        .read("/v1/internal/ui/history", history)
+}
+
+/// `GET /v1/internal/ui/services?filter`: Lists the services with their nodes and their numbers of checks.
+///
+/// The filter selects instances, as that of `/v1/health/service` does.
+///
+/// Answer: list of `ServiceSummary`.
+async fn services(get: Get) -> Result<Response, ApiError> {
+    let request = ServiceDumpRequest {
+        options: get.datacenter()?.options,
+        ..ServiceDumpRequest::default()
+    };
+    let answer = get.answer_with::<ServiceDump>(&request, |it| json::list(ServiceSummary::all(it)));
+    answer.await.map(without_consistency)
+}
+
+/// `GET /v1/internal/ui/nodes?filter`: Lists the nodes with all their services and checks.
+///
+/// Answer: list of `NodeInfo`.
+async fn nodes(get: Get) -> Result<Response, ApiError> {
+    let answer = get.answer::<NodeDump>(&get.datacenter()?).await;
+    answer.map(without_consistency)
+}
+
+/// `GET /v1/internal/ui/node/:node`: Shows a node with all its services and checks.
+///
+/// Answer: `NodeInfo`.
+///
+/// # Errors
+/// 404: there is no such node; the answer has an index all the same.
+async fn node(get: Get) -> Result<Response, ApiError> {
+    let answer = get.read::<NodeInfo>(&get.node()?).await?;
+    let encode = |mut rows: RowIter<'_, NodeInfo>| match rows.next() {
+        Some(row) => json::to_vec(&row).map(json::body_response),
+        None => Ok(StatusCode::NOT_FOUND.into_response()),
+    };
+    get.respond(answer, encode).await.map(without_consistency)
+}
+
+/// `GET /v1/internal/ui/catalog-overview`: Counts nodes, instances and checks by status.
+///
+/// Answer: `CatalogSummary`.
+async fn catalog_overview(get: Get) -> Result<Response, ApiError> {
+    let request = DatacenterRequest::default();
+    let answer = get.answer_with::<NodeDump>(&request, |it| json::to_vec(&CatalogSummary::of(it)));
+    answer.await.map(without_consistency)
+}
+
+/// `GET /v1/internal/ui/overview`: Tells what is down, why and since when, and whether there is a quorum.
+///
+/// It has at most 20 `Causes` and 200 `Troubled` services, worst first. With `stale` it needs no leader,
+/// and answers at once before the bootstrap.
+/// A change of the voters alone ends no blocking query.
+///
+/// Answer: `Overview`.
+async fn overview(get: Get) -> Result<Response, ApiError> {
+    let (app, context) = (&get.app, &get.context);
+    let datacenter = context.datacenter.as_ref().unwrap_or(app.api.datacenter());
+    let members = || app.control.members(app.api.is_foreign(context));
+    let respond = |overview: &Overview<'_>, meta| {
+        Ok(get.marked(json::body_response(json::to_vec(overview)?), meta))
+    };
+    if context.consistency == Consistency::Stale {
+        // Before the bootstrap there is not even a stale state, and a read would wait for a leader.
+        let peers = app.api.look_up::<Peers>(context).await;
+        if peers.map_err(ApiError::of_read)?.is_empty() {
+            return respond(
+                &Overview::before_bootstrap(datacenter, &members()),
+                ReadMeta::UNHEARD,
+            );
+        }
+    }
+    let answer = get
+        .read::<GetOverview>(&DatacenterRequest::default())
+        .await?;
+    // The row borrows from the state, which must not be held while other servers are asked.
+    let meta = answer.meta;
+    let row = answer.encode(&app.turns, |mut rows| {
+        encode(&rows.next().unwrap_or_default())
+    });
+    let row = row.await.map_err(ApiError::of_read)?;
+    let mut overview: Overview<'_> = decode(&row).map_err(MethodError::from)?;
+    app.api
+        .find_answering(context, &mut overview.failing_over)
+        .await;
+    let members = members();
+    let voters = app.api.voters(context, &members).await?;
+    let failed = members.iter().filter(|member| {
+        let is_here = member
+            .tags
+            .get("dc")
+            .is_some_and(|it| it == datacenter.as_str());
+        is_here && member.status == MemberStatus::Failed
+    });
+    respond(&overview.with_voters(voters, failed.count() as u64), meta)
+}
+
+/// `GET /v1/internal/ui/overview/services`: Lists each service with its instances that are up, and a reason.
+///
+/// Answer: list of `ServiceHealth`.
+async fn service_health(get: Get) -> Result<Response, ApiError> {
+    get.answer::<ListServices>(&DatacenterRequest::default())
+        .await
+}
+
+/// `GET /v1/internal/ui/overview/nodes`: Lists each node with its instances that are up, and a reason.
+///
+/// Answer: list of `NodeHealth`.
+async fn node_health(get: Get) -> Result<Response, ApiError> {
+    get.answer::<ListNodes>(&DatacenterRequest::default()).await
+}
+
+/// `GET /v1/internal/ui/locks`: Lists the locked keys with their sessions.
+///
+/// Answer: list of `LockHolder`.
+async fn locks(get: Get) -> Result<Response, ApiError> {
+    get.answer::<ListLocks>(&DatacenterRequest::default()).await
+}
+
+/// `GET /v1/internal/ui/history`: Lists changes of status, registration, membership and leadership, newest first.
+///
+/// The servers keep the newest 10,000. A long poll ends at any change, also one that is not selected.
+///
+/// - `service`: Keeps the changes of this service, and those in the health of the nodes that have it now.
+/// - `node`: Keeps the changes of this node and on it.
+/// - `kind`: `status`, `registration`, `deregistration`, `membership` or `leadership`.
+/// - `since`: Keeps the changes from this time on, in milliseconds since 1970.
+/// - `until`: Keeps the changes up to this time, in milliseconds since 1970.
+/// - `limit`: Most changes, up to 10,000; 100 by default.
+///
+/// Answer: list of `Change`.
+async fn history(get: Get) -> Result<Response, ApiError> {
+    let text = |name| get.query.get(name).unwrap_or_default().into();
+    let request = HistoryRequest {
+        service: text("service"),
+        node: text("node"),
+        kind: text("kind"),
+        since: get.query.number("since")?,
+        until: get.query.number("until")?,
+        limit: get.query.number("limit")?,
+        ..HistoryRequest::default()
+    };
+    get.answer::<ListChanges>(&request).await
+}

@@ -1,0 +1,186 @@
+//! `/v1/coordinate`: where nodes are in the network, from which round-trip times are estimated.
+
+use axum::body::HttpBody as _;
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+
+use herald_api::methods::coordinate::{
+    CoordinateUpdate, DatacenterRecord, ListDatacenters, ListNodes, LocationError, OfNode, Update,
+};
+use herald_base::document::{Dialect, Fields};
+
+use crate::Shared;
+use crate::error::ApiError;
+use crate::extract::Context;
+use crate::extract::{ApiBody, ApiJson, Token};
+use crate::json::{Json, NO_ROWS};
+use crate::query::{Query, cut};
+use crate::read::{Get, look_up};
+use crate::reply;
+use crate::routes::Routes;
+
+/// Adds the paths of this group.
+pub(crate) fn routes(routes: Routes) -> Routes {
+    routes
+        .read("/v1/coordinate/datacenters", datacenters)
+        .read("/v1/coordinate/nodes", nodes)
+        .read_below("/v1/coordinate/node/", node)
+        .write("/v1/coordinate/update", update)
+}
+
+/// `GET /v1/coordinate/datacenters`: Lists the datacenters with the coordinates of their servers.
+///
+/// Servers of herald keep the order of `/v1/catalog/datacenters`.
+///
+/// Answer: list of `DatacenterRecord`.
+async fn datacenters(
+    app: State<Shared>,
+    token: Token,
+) -> Result<Json<Vec<DatacenterRecord>>, ApiError> {
+    look_up::<ListDatacenters>(app, token).await
+}
+
+/// `GET /v1/coordinate/nodes`: Lists the network coordinates of the nodes.
+///
+/// - `segment`: Network segment. herald has none, so a name selects no node.
+///
+/// Answer: list of `LocationRecord`.
+async fn nodes(get: Get) -> Result<Response, ApiError> {
+    let response = if names_segment(&get.query)? {
+        get.answer_with::<ListNodes>(&get.datacenter()?, |_| Ok(NO_ROWS.into()))
+            .await?
+    } else {
+        get.answer::<ListNodes>(&get.datacenter()?).await?
+    };
+    Ok(reply::without_consistency(response))
+}
+
+/// `GET /v1/coordinate/node/:node`: Shows the network coordinate of a node.
+///
+/// - `segment`: Network segment. herald has none, so a name selects no node.
+///
+/// Answer: list of `LocationRecord`.
+///
+/// # Errors
+/// 404: the node has no known coordinate.
+async fn node(get: Get) -> Result<Response, ApiError> {
+    let (request, in_segment) = (get.node()?, names_segment(&get.query)?);
+    let response = get.answer::<OfNode>(&request).await?;
+    if in_segment || response.body().size_hint().exact() == Some(NO_ROWS.len() as u64) {
+        return Ok(StatusCode::NOT_FOUND.into_response());
+    }
+    Ok(reply::without_consistency(response))
+}
+
+/// Whether the query names a network segment. herald has none, so no node is in it.
+///
+/// # Errors
+/// 400: the query has a filter, which these reads do not apply.
+fn names_segment(query: &Query) -> Result<bool, ApiError> {
+    if let Some(filter) = query.get_filled("filter").map(cut) {
+        let text = format!("query parameter filter={filter} is not supported by this read");
+        return Err(ApiError::bad_request(text));
+    }
+    Ok(query.get_filled("segment").is_some())
+}
+
+impl From<LocationError> for ApiError {
+    fn from(error: LocationError) -> Self {
+        let text = error.to_string();
+        match error {
+            // As clients know it.
+            LocationError::Coordinate(_) => Self::internal(text),
+            LocationError::NoNode
+            | LocationError::Name(_)
+            | LocationError::Segment { .. }
+            | LocationError::NoCoordinate
+            | LocationError::NoPathToDatacenter => Self::bad_request(text),
+        }
+    }
+}
+
+impl ApiBody for CoordinateUpdate<'_> {
+    const DIALECT: Dialect = Dialect::LenientBody;
+    const READER: fn(&mut Fields<'_>) -> Self = Self::from_fields;
+}
+
+/// `PUT /v1/coordinate/update?dc`: Sets the network coordinate of a node.
+///
+/// The change takes up to five seconds to show. It has no effect for an unknown node.
+///
+/// Body: `CoordinateUpdate`.
+///
+/// # Errors
+/// 400: a field is missing or wrong. 429: too many updates wait. 500: the coordinate does not fit
+/// the others, or a client agent reaches no server.
+async fn update(
+    State(app): State<Shared>,
+    Context(mut context): Context,
+    ApiJson(body): ApiJson<CoordinateUpdate<'static>>,
+) -> Result<StatusCode, ApiError> {
+    let (datacenter, location) = body.validate()?;
+    context.datacenter = context.datacenter.or(datacenter);
+    app.api.write(&context, Update(location)).await?;
+    Ok(StatusCode::OK)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::extract::decode_body;
+    use herald_store::coordinate::Location;
+    use herald_types::Coordinate;
+
+    fn checked(text: &str) -> Result<Location, (u16, String)> {
+        let refused = |error: ApiError| (error.status().as_u16(), error.text().to_owned());
+        let body: CoordinateUpdate<'static> = decode_body(text.as_bytes()).map_err(refused)?;
+        let checked = body.validate().map_err(ApiError::from).map_err(refused)?;
+        Ok(checked.1)
+    }
+
+    #[test]
+    fn numbers_may_be_integers_and_others_than_the_vector_may_be_missing() {
+        let location = checked(r#"{"node":"N1","Coord":{"Vec":[1,0.5,0,0,0,0,0,-2e-3]}}"#);
+        let location = location.unwrap();
+        assert_eq!(location.node.as_str(), "N1");
+        let vector = [1.0, 0.5, 0.0, 0.0, 0.0, 0.0, 0.0, -0.002];
+        let expected = Coordinate::new(&vector, 0.0, 0.0, 0.0);
+        assert_eq!(Ok(location.coordinate), expected);
+    }
+
+    #[test]
+    fn what_is_no_coordinate_is_refused() {
+        for (text, status, part) in [
+            ("{}", 400, "Must provide node"),
+            (r#"{"Node":"a"}"#, 400, "Coord"),
+            (r#"{"Node":"a","Coord":null}"#, 400, "Coord"),
+            (r#"{"Node":"a","Coord":{}}"#, 500, "incompatible coordinate"),
+            (
+                r#"{"Node":"a","Coord":{"Vec":[0,0]}}"#,
+                500,
+                "incompatible coordinate",
+            ),
+            (
+                r#"{"Node":"a","Coord":{"Vec":["0"]}}"#,
+                400,
+                "field Coord.Vec[0]: ",
+            ),
+            (
+                r#"{"Node":"a","Coord":{"Error":true}}"#,
+                400,
+                "field Coord.Error: ",
+            ),
+            (r#"{"Node":"a","Segment":"x","Coord":{}}"#, 400, "Segment"),
+            (
+                r#"{"Node":"a","Datacenter":"a.b"}"#,
+                400,
+                "No path to datacenter",
+            ),
+        ] {
+            let (found, message) = checked(text).unwrap_err();
+            assert_eq!(found, status, "{text}: {message}");
+            assert!(message.contains(part), "{text}: {message}");
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! `/v1/dns/explain`: why a DNS question gets the answer that it gets.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::response::{IntoResponse, Response};
+
+use herald_api::methods::health::ServiceNodes;
+use herald_api::wire::ServiceRequest;
+use herald_api::wire::json::time;
+use herald_dns::explain::{Explanation, Question};
+use herald_types::{Consistency, RequestContext};
+
+use crate::error::ApiError;
+use crate::extract::Context;
+use crate::json::Json;
+use crate::query::Query;
+use crate::routes::Routes;
+use crate::{App, Shared};
+
+/// Longest wait of a client agent for the times of checks.
+const TIMES_WAIT: Duration = Duration::from_secs(1);
+
+/// Adds the paths of this group.
+pub(crate) fn routes(routes: Routes) -> Routes {
+    routes.read("/v1/dns/explain", explain)
+}
+
+/// `GET /v1/dns/explain`: Explains the answer of this agent's DNS to a question.
+///
+/// - `name` (required): Name of the question.
+/// - `type`: Record type of the question; `A` by default.
+///
+/// Answer: object.
+///
+/// # Errors
+/// 400: the name or the type is invalid. 404: this agent's DNS is off.
+async fn explain(
+    State(app): State<Shared>,
+    Context(context): Context,
+    query: Query,
+) -> Result<Response, ApiError> {
+    app.api.require_local(&context)?;
+    let name = query.get("name").unwrap_or_default();
+    let record_type = query.get_filled("type").unwrap_or("A");
+    let question = Question::parse(name, record_type)
+        .map_err(|error| ApiError::bad_request(format!("query parameter {error}")))?;
+    let explainer = app.explainer.clone().ok_or_else(|| {
+        ApiError::not_found(
+            "this agent does not answer DNS (ports.dns), so there is nothing to explain",
+        )
+    })?;
+    // A service may have any number of instances, all of which are looked at.
+    let turn = app.turns.run(move || {
+        let runtime = tokio::runtime::Handle::current();
+        runtime.block_on(explainer.explain(&question))
+    });
+    let mut explanation = turn.await?;
+    if app.api.known_servers().is_some() {
+        // The explanation must come also while no server answers.
+        let added = add_times(&app, context, &mut explanation);
+        drop(tokio::time::timeout(TIMES_WAIT, added).await);
+    }
+    Ok(Json(explanation).into_response())
+}
+
+/// Asks a server since when the checks of an explanation fail: the views of a client agent lack that.
+async fn add_times(
+    app: &App,
+    context: RequestContext,
+    explanation: &mut Explanation,
+) -> Option<()> {
+    let instances = &mut explanation.instances.as_mut()?.shown;
+    instances.iter().find(|instance| instance.check.is_some())?;
+    let request = ServiceRequest {
+        service_name: explanation.service.as_deref()?.into(),
+        doubted: true,
+        ..ServiceRequest::default()
+    };
+    let context = RequestContext {
+        consistency: Consistency::Stale,
+        index: None,
+        ..context
+    };
+    let answer = app
+        .api
+        .read::<ServiceNodes>(&context, &request)
+        .await
+        .ok()?;
+    let times = answer.encode(&app.turns, |rows| {
+        let checks = rows.flat_map(|row| row.checks.into_iter().flatten());
+        let times = checks.map(|it| ((it.node.into(), it.id.into()), time(&it.since)));
+        times.filter(|(_, time)| time.is_some()).collect()
+    });
+    let times: HashMap<(String, String), _> = times.await.ok()?;
+    for instance in instances {
+        if let Some(check) = &mut instance.check {
+            check.since = times
+                .get(&(instance.node.clone(), check.id.clone()))
+                .cloned()
+                .flatten();
+        }
+    }
+    Some(())
+}

@@ -1,0 +1,61 @@
+//! `/v1/health`: checks, and instances with the checks that decide about them.
+
+use axum::response::Response;
+
+use herald_api::methods::health::{ChecksInState, NodeChecks, ServiceChecks, ServiceNodes};
+use herald_api::wire::StateRequest;
+
+use crate::error::ApiError;
+use crate::read::Get;
+use crate::routes::Routes;
+
+/// Adds the paths of this group.
+pub(crate) fn routes(routes: Routes) -> Routes {
+    routes
+        .read_below("/v1/health/service/", service)
+        .read_below("/v1/health/node/", node)
+        .read_below("/v1/health/checks/", checks)
+        .read_below("/v1/health/state/", state)
+}
+
+/// `GET /v1/health/service/:service?filter&near&node-meta&tag&cached`: Lists the instances of a
+/// service with their nodes and checks.
+///
+/// - `passing`: Keeps only the instances whose checks all pass.
+///
+/// Answer: list of `CheckServiceNode`.
+async fn service(get: Get) -> Result<Response, ApiError> {
+    let get = get.cacheable()?;
+    get.answer::<ServiceNodes>(&get.service()?).await
+}
+
+/// `GET /v1/health/node/:node?filter`: Lists the checks of a node and of its services.
+///
+/// Answer: list of `HealthCheck`.
+async fn node(get: Get) -> Result<Response, ApiError> {
+    get.answer::<NodeChecks>(&get.node()?).await
+}
+
+/// `GET /v1/health/checks/:service?filter&near&node-meta`: Lists the checks of a service.
+///
+/// Answer: list of `HealthCheck`.
+async fn checks(get: Get) -> Result<Response, ApiError> {
+    get.answer::<ServiceChecks>(&get.service()?).await
+}
+
+/// `GET /v1/health/state/:state?filter&near&node-meta`: Lists the checks that have a status.
+///
+/// The state is `passing`, `warning`, `critical` or `any`.
+///
+/// Answer: list of `HealthCheck`.
+async fn state(get: Get) -> Result<Response, ApiError> {
+    let all = get.datacenter()?;
+    let request = StateRequest {
+        state: get.tail("check state")?.into(),
+        node_meta: all.node_meta,
+        source: all.source,
+        options: all.options,
+        ..StateRequest::default()
+    };
+    get.answer::<ChecksInState>(&request).await
+}

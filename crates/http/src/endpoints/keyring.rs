@@ -1,0 +1,380 @@
+//! `/v1/operator/keyring`: the keys that encrypt gossip, on all members of both pools.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use serde::Serialize;
+
+use herald_api::{KeyQueryOptions, PoolKeys, RelayFactorError, mistakes, several};
+use herald_base::document::{Dialect, Fields};
+use herald_gossip::keyring::Key;
+use herald_gossip::serf::KeyOperation;
+use herald_types::RequestContext;
+
+use crate::error::ApiError;
+use crate::extract::{ApiBody, ApiJson, Token};
+use crate::json::Json;
+use crate::query::{Query, cut, parse_bool};
+use crate::routes::Routes;
+use crate::{App, Shared};
+
+/// Adds the path of this group.
+pub(crate) fn routes(routes: Routes) -> Routes {
+    let methods = get(list).post(install).put(make_primary).delete(remove);
+    routes.methods(
+        "/v1/operator/keyring",
+        methods,
+        "OPTIONS,GET,POST,PUT,DELETE",
+    )
+}
+
+/// What the members of one pool answered.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct PoolShape<'a> {
+    #[serde(rename = "WAN")]
+    wan: bool,
+    datacenter: &'a str,
+    segment: &'static str,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    messages: &'a BTreeMap<String, String>,
+    /// Members that have each key.
+    keys: &'a BTreeMap<String, usize>,
+    /// Members that encrypt with each key.
+    primary_keys: BTreeMap<&'a str, usize>,
+    #[serde(rename = "NumNodes")]
+    members: usize,
+    /// Why another datacenter has not answered in full.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<&'a str>,
+}
+
+impl<'a> PoolShape<'a> {
+    fn new(answer: &'a PoolKeys) -> Self {
+        let primary_keys = answer.primary_keys.iter();
+        let named = primary_keys.filter(|(key, _)| !key.is_empty());
+        Self {
+            wan: answer.wan,
+            datacenter: answer.datacenter.as_str(),
+            segment: "",
+            messages: &answer.messages,
+            keys: &answer.keys,
+            primary_keys: named.map(|(key, count)| (key.as_str(), *count)).collect(),
+            members: answer.members,
+            error: answer.error.as_deref(),
+        }
+    }
+}
+
+/// A key in the body of a request.
+pub(crate) struct KeyBody {
+    text: String,
+}
+
+impl ApiBody for KeyBody {
+    const DIALECT: Dialect = Dialect::StrictBody;
+    const READER: fn(&mut Fields<'_>) -> Self = |fields| Self {
+        text: fields.get("Key"),
+    };
+}
+
+impl KeyBody {
+    /// The octets of the key.
+    ///
+    /// # Errors
+    /// 400: it is none.
+    fn validate(&self) -> Result<Vec<u8>, ApiError> {
+        match self.text.parse::<Key>() {
+            Ok(key) => Ok(key.octets().to_owned()),
+            Err(error) => Err(ApiError::bad_request(format!("Bad request: {error}"))),
+        }
+    }
+}
+
+/// Reads `?relay-factor=` and `?local-only=`.
+///
+/// # Errors
+/// 400: they are not a number up to 5 and a truth value.
+fn asking(query: &Query) -> Result<KeyQueryOptions, ApiError> {
+    let relay_factor = match query.get_filled("relay-factor") {
+        None => 0,
+        Some(text) => relay_factor(text)?,
+    };
+    KeyQueryOptions::new(relay_factor, local_only(query)?).map_err(out_of_range)
+}
+
+/// Reads the options of a change, which both pools must take.
+///
+/// # Errors
+/// 400: also where only the LAN pool is asked for.
+fn asking_for_change(query: &Query) -> Result<KeyQueryOptions, ApiError> {
+    let asking = asking(query)?;
+    if local_only(query)? {
+        let text = "Bad request: local-only is only for a list of the keys";
+        return Err(ApiError::bad_request(text));
+    }
+    Ok(asking)
+}
+
+fn local_only(query: &Query) -> Result<bool, ApiError> {
+    let Some(text) = query.get_filled("local-only") else {
+        return Ok(false);
+    };
+    parse_bool(text).ok_or_else(|| {
+        let text = format!("Bad request: Error parsing local-only: {}", cut(text));
+        ApiError::bad_request(text)
+    })
+}
+
+fn relay_factor(text: &str) -> Result<u8, ApiError> {
+    let number: i64 = text.parse().map_err(|_| {
+        ApiError::bad_request(format!(
+            "Bad request: Error parsing relay factor: strconv.Atoi: parsing {}: invalid syntax",
+            cut(text)
+        ))
+    })?;
+    u8::try_from(number).map_err(|_| out_of_range(RelayFactorError))
+}
+
+fn out_of_range(error: RelayFactorError) -> ApiError {
+    ApiError::bad_request(format!("Bad request: Invalid relay-factor: {error}"))
+}
+
+/// `GET /v1/operator/keyring?relay-factor`: Lists the gossip keys of each pool, and how many
+/// members have them.
+///
+/// Other datacenters are asked only over TLS with verified certificates. One that does not answer in
+/// full has an `Error`.
+///
+/// - `local-only`: `true` asks only the LAN pool.
+///
+/// Answer: list of object.
+///
+/// # Errors
+/// 400: a parameter is invalid. 500: the agent is no server, or not all members answered.
+async fn list(
+    State(app): State<Shared>,
+    Token(token): Token,
+    query: Query,
+) -> Result<Response, ApiError> {
+    let answers = app.ask(token, &KeyOperation::List, asking(&query)?).await?;
+    let own = answers.partition_point(|it| it.datacenter == *app.api.datacenter());
+    require_success(&answers[..own], false)?;
+    let shown: Vec<_> = answers.iter().map(PoolShape::new).collect();
+    Ok(Json(shown).into_response())
+}
+
+/// `POST /v1/operator/keyring?relay-factor`: Adds a gossip key on all members.
+///
+/// Body: `KeyBody`.
+///
+/// # Errors
+/// 400: the key is invalid. 500: the agent is no server, or not all members made the change; some
+/// may have.
+async fn install(
+    State(app): State<Shared>,
+    Token(token): Token,
+    query: Query,
+    ApiJson(body): ApiJson<KeyBody>,
+) -> Result<StatusCode, ApiError> {
+    let operation = KeyOperation::Install(body.validate()?);
+    app.change(token, &operation, &query).await
+}
+
+/// `PUT /v1/operator/keyring?relay-factor`: Makes all members encrypt with a key that they have.
+///
+/// Body: `KeyBody`.
+///
+/// # Errors
+/// 400: the key is invalid. 500: the agent is no server, or not all members made the change; some
+/// may have.
+async fn make_primary(
+    State(app): State<Shared>,
+    Token(token): Token,
+    query: Query,
+    ApiJson(body): ApiJson<KeyBody>,
+) -> Result<StatusCode, ApiError> {
+    let operation = KeyOperation::Use(body.validate()?);
+    app.change(token, &operation, &query).await
+}
+
+/// `DELETE /v1/operator/keyring?relay-factor`: Removes a gossip key from all members.
+///
+/// Body: `KeyBody`.
+///
+/// # Errors
+/// 400: the key is invalid. 500: the agent is no server, or not all members made the change; some
+/// may have.
+async fn remove(
+    State(app): State<Shared>,
+    Token(token): Token,
+    query: Query,
+    ApiJson(body): ApiJson<KeyBody>,
+) -> Result<StatusCode, ApiError> {
+    let operation = KeyOperation::Remove(body.validate()?);
+    app.change(token, &operation, &query).await
+}
+
+impl App {
+    async fn change(
+        &self,
+        token: Option<Arc<str>>,
+        operation: &KeyOperation,
+        query: &Query,
+    ) -> Result<StatusCode, ApiError> {
+        let answers = self
+            .ask(token, operation, asking_for_change(query)?)
+            .await?;
+        let has_others = answers
+            .iter()
+            .any(|it| it.datacenter != *self.api.datacenter());
+        require_success(&answers, has_others)?;
+        Ok(StatusCode::OK)
+    }
+
+    /// Asks the members of all pools.
+    async fn ask(
+        &self,
+        token: Option<Arc<str>>,
+        operation: &KeyOperation,
+        asking: KeyQueryOptions,
+    ) -> Result<Vec<PoolKeys>, ApiError> {
+        if !self.control.description().server {
+            let text = "keyring operations must run against a server node";
+            return Err(ApiError::internal(text));
+        }
+        let membership = self.membership()?;
+        let context = RequestContext {
+            token,
+            ..RequestContext::default()
+        };
+        Ok(self
+            .api
+            .ask_keys(&context, membership, operation, asking)
+            .await)
+    }
+}
+
+/// Fails with a line for each mistake. If it `tells_successes`, a last line names the other pools.
+fn require_success(answers: &[PoolKeys], tells_successes: bool) -> Result<(), ApiError> {
+    let lines = mistakes(answers);
+    if lines.is_empty() {
+        return Ok(());
+    }
+    let mut text = several(&lines);
+    let done: Vec<_> = answers
+        .iter()
+        .filter(|it| it.error.is_none())
+        .map(PoolKeys::pool)
+        .collect();
+    if tells_successes && !done.is_empty() {
+        text = format!("{text}The change is made in: {}\n", done.join(", "));
+    }
+    Err(ApiError::internal(text))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::json;
+
+    fn counts(pairs: &[(&str, usize)]) -> BTreeMap<String, usize> {
+        let pairs = pairs.iter();
+        pairs
+            .map(|(key, count)| ((*key).to_owned(), *count))
+            .collect()
+    }
+
+    fn shown(answers: &[PoolKeys]) -> String {
+        let shown: Vec<_> = answers.iter().map(PoolShape::new).collect();
+        String::from_utf8(json::to_vec(&shown).unwrap()).unwrap()
+    }
+
+    fn answer(wan: bool, members: usize) -> PoolKeys {
+        PoolKeys {
+            wan,
+            datacenter: "dc1".parse().unwrap(),
+            messages: BTreeMap::new(),
+            keys: counts(&[("YQ==", members)]),
+            primary_keys: counts(&[("YQ==", members)]),
+            members,
+            error: None,
+        }
+    }
+
+    #[test]
+    fn keys_are_shown_as_the_reference_shows_them() {
+        let mut lan = answer(false, 2);
+        lan.keys.insert("Yg==".to_owned(), 1);
+        assert_eq!(
+            shown(&[answer(true, 1), lan]),
+            "[{\"WAN\":true,\"Datacenter\":\"dc1\",\"Segment\":\"\",\"Keys\":{\"YQ==\":1},\
+             \"PrimaryKeys\":{\"YQ==\":1},\"NumNodes\":1},{\"WAN\":false,\"Datacenter\":\"dc1\",\
+             \"Segment\":\"\",\"Keys\":{\"YQ==\":2,\"Yg==\":1},\"PrimaryKeys\":{\"YQ==\":2},\
+             \"NumNodes\":2}]"
+        );
+    }
+
+    #[test]
+    fn messages_are_shown_and_members_without_a_primary_key_are_not_counted() {
+        let mut lan = answer(false, 1);
+        let text = "truncated key list response, showing first 2 of 9 keys";
+        lan.messages.insert("n1".to_owned(), text.to_owned());
+        lan.primary_keys = counts(&[("", 1)]);
+        let text = shown(&[lan]);
+        let part =
+            "\"Messages\":{\"n1\":\"truncated key list response, showing first 2 of 9 keys\"}";
+        assert!(text.contains(part), "{text}");
+        assert!(text.contains("\"PrimaryKeys\":{}"), "{text}");
+    }
+
+    #[test]
+    fn the_relay_factor_has_a_range() {
+        let asking = |text| match asking(&Query::parse(text).unwrap()) {
+            Ok(asking) => Ok(asking),
+            Err(error) => Err(error.text().to_owned()),
+        };
+        assert_eq!(asking(""), Ok(KeyQueryOptions::default()));
+        assert_eq!(
+            asking("relay-factor=5&local-only=true"),
+            Ok(KeyQueryOptions::new(5, true).unwrap())
+        );
+        let range = "Bad request: Invalid relay-factor: Relay factor must be in range: [0, 5]";
+        for text in ["relay-factor=6", "relay-factor=-1", "relay-factor=300"] {
+            assert_eq!(asking(text), Err(range.to_owned()), "{text}");
+        }
+        assert_eq!(
+            asking("relay-factor=x").unwrap_err(),
+            "Bad request: Error parsing relay factor: strconv.Atoi: parsing \"x\": invalid syntax"
+        );
+        assert_eq!(
+            asking("local-only=x").unwrap_err(),
+            "Bad request: Error parsing local-only: \"x\""
+        );
+        let change = asking_for_change(&Query::parse("local-only=1").unwrap());
+        assert_eq!(change.unwrap_err().status(), StatusCode::BAD_REQUEST);
+    }
+
+    #[test]
+    fn what_is_no_key_is_refused_before_anybody_is_asked() {
+        let check = |text: &str| {
+            let body = KeyBody {
+                text: text.to_owned(),
+            };
+            body.validate().map_err(|error| error.text().to_owned())
+        };
+        assert_eq!(check("YmJiYmJiYmJiYmJiYmJiYg=="), Ok(vec![b'b'; 16]));
+        assert_eq!(
+            check("AAAA"),
+            Err("Bad request: key has 3 octets, it must have 16, 24 or 32".to_owned())
+        );
+        assert_eq!(
+            check("zz!"),
+            Err("Bad request: key is not base64 text".to_owned())
+        );
+    }
+}

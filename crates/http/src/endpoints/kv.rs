@@ -1,0 +1,209 @@
+//! `/v1/kv`: keys, their values and their locks.
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use itertools::Itertools as _;
+use serde::Serialize;
+
+use herald_api::methods::kv::{self, Apply, ApplyRequest, KeyRecord, KeyRequest, NamesRequest};
+use herald_api::wire::Blob;
+use herald_api::{RowIter, Write as _};
+use herald_store::kv::Verb;
+use herald_types::{RequestContext, duration};
+
+use crate::Shared;
+use crate::error::ApiError;
+use crate::extract::Context;
+use crate::extract::{Octets, Tail};
+use crate::json::{self, Json};
+use crate::query::{Query, parse_bool};
+use crate::read::Get;
+use crate::reply;
+use crate::routes::Routes;
+
+/// The header of a refused lock that tells how long its lock-delay still lasts.
+const LOCK_DELAY: &str = "x-herald-lock-delay";
+
+/// Adds the paths of this group.
+pub(crate) fn routes(routes: Routes) -> Routes {
+    let methods = get(read).put(write).delete(delete);
+    routes.methods_below("/v1/kv/", methods, "OPTIONS,GET,PUT,DELETE")
+}
+
+/// `GET /v1/kv/:key`: Reads a key, or the keys with a prefix.
+///
+/// The index of an existing key is its `ModifyIndex`. A long poll wakes only for the keys that it names.
+///
+/// - `raw`: Answers with the value alone.
+/// - `recurse`: Lists all keys that begin with the text.
+/// - `keys`: Lists only their names.
+/// - `separator`: With `keys`, cuts each name after the first separator that follows the prefix.
+///
+/// Answer: list of `KeyRecord`.
+///
+/// # Errors
+/// 404: there is no such key; the answer has an index all the same.
+async fn read(get: Get) -> Result<Response, ApiError> {
+    let (query, prefix) = (&get.query, get.tail.as_str());
+    let request = KeyRequest {
+        key: prefix.into(),
+        ..KeyRequest::default()
+    };
+    let response = if query.has("keys") {
+        let separator = query.get("separator").or_else(|| query.get("seperator"));
+        let answer = get.read::<kv::ListKeys>(&NamesRequest {
+            prefix: prefix.into(),
+            separator: separator.unwrap_or_default().into(),
+            ..NamesRequest::default()
+        });
+        // The root exists even in an empty store.
+        let is_root = prefix.is_empty();
+        get.respond(answer.await?, move |rows| list(rows, is_root))
+            .await
+    } else if query.has("recurse") {
+        let answer = get.read::<kv::List>(&request).await?;
+        get.respond(answer, |rows| list(rows, false)).await
+    } else {
+        get.tail("key name")?;
+        let (answer, is_raw) = (get.read::<kv::Get>(&request).await?, query.has("raw"));
+        let encode = move |rows: RowIter<'_, _>| {
+            if is_raw {
+                Ok(raw(rows))
+            } else {
+                list(rows, false)
+            }
+        };
+        get.respond(answer, encode).await
+    };
+    response.map(reply::without_consistency)
+}
+
+fn list(rows: impl Iterator<Item: Serialize>, may_be_empty: bool) -> serde_json::Result<Response> {
+    let mut rows = rows.peekable();
+    if rows.peek().is_none() && !may_be_empty {
+        return Ok(StatusCode::NOT_FOUND.into_response());
+    }
+    json::list(rows).map(json::body_response)
+}
+
+fn raw(mut rows: RowIter<'_, kv::Get>) -> Response {
+    // Anybody may have written the value, so a browser must not run it.
+    let headers = [
+        (CONTENT_TYPE, "text/plain"),
+        (CONTENT_SECURITY_POLICY, "sandbox"),
+    ];
+    match rows.next() {
+        Some(row) => (headers, Body::from(row.value.0.into_owned())).into_response(),
+        None => StatusCode::NOT_FOUND.into_response(),
+    }
+}
+
+/// `PUT /v1/kv/:key?dc`: Writes the body as the value of a key.
+///
+/// The answer is `false` if a condition does not hold. `cas`, `acquire` and `release` exclude each other.
+///
+/// - `flags`: A number from 0 to 2^64 - 1 to store with the value; 0 by default.
+/// - `cas`: Writes only if the key has this `ModifyIndex`; 0 demands a missing key.
+/// - `acquire`: Writes only if this session gets or has the lock.
+/// - `release`: Writes only if this session has the lock, and releases it.
+/// - `X-Herald-Lock-Delay`: The rest of the lock-delay for which `acquire` was refused, such as `12.3s`.
+///
+/// Body: `octets`.
+/// Answer: `boolean`.
+///
+/// # Errors
+/// 400: the key or a parameter is invalid. 413: the value is too large. 429: the store is full.
+/// 500: the session of `acquire` does not exist, or there is no leader.
+async fn write(
+    State(app): State<Shared>,
+    Context(context): Context,
+    query: Query,
+    Tail(key): Tail,
+    Octets(value): Octets,
+) -> Result<Response, ApiError> {
+    let conditions = [
+        ("acquire", Verb::Lock),
+        ("cas", Verb::Cas),
+        ("release", Verb::Unlock),
+    ];
+    let verb = verb(&query, &conditions)?.unwrap_or(Verb::Set);
+    let session = query.get("acquire").or_else(|| query.get("release"));
+    let entry = KeyRecord {
+        key: key.as_str().into(),
+        value: Blob(value.into()),
+        flags: query.number("flags")?,
+        modify_index: query.number("cas")?,
+        session: session.unwrap_or_default().into(),
+        ..KeyRecord::default()
+    };
+    let is_done = apply(&app, &context, verb, entry).await?;
+    if verb == Verb::Lock
+        && !is_done
+        && let Some(left) = app.api.time_left(&context, &key).await.into_values().next()
+    {
+        return Ok(([(LOCK_DELAY, duration::format(left))], Json(false)).into_response());
+    }
+    Ok(Json(is_done).into_response())
+}
+
+/// `DELETE /v1/kv/:key?dc`: Deletes a key with its lock, or the keys with a prefix.
+///
+/// A missing key is no error.
+///
+/// - `recurse`: Deletes all keys that begin with the text; `false` and `0` turn that off.
+/// - `cas`: Answers `false` and deletes nothing if the key exists with another `ModifyIndex`.
+///
+/// Answer: `boolean`.
+///
+/// # Errors
+/// 400: the key or a parameter is invalid. 500: there is no leader.
+async fn delete(
+    State(app): State<Shared>,
+    Context(context): Context,
+    query: Query,
+    Tail(key): Tail,
+) -> Result<Json<bool>, ApiError> {
+    let conditions = [("cas", Verb::DeleteCas), ("recurse", Verb::DeleteTree)];
+    let is_off = query.get("recurse").and_then(parse_bool) == Some(false);
+    let verb = verb(&query, &conditions[..if is_off { 1 } else { 2 }])?;
+    let entry = KeyRecord {
+        key: key.into(),
+        modify_index: query.number("cas")?,
+        ..KeyRecord::default()
+    };
+    apply(&app, &context, verb.unwrap_or(Verb::Delete), entry)
+        .await
+        .map(Json)
+}
+
+/// Carries out a write; returns whether it happened.
+async fn apply(
+    app: &Shared,
+    context: &RequestContext,
+    verb: Verb,
+    entry: KeyRecord<'_>,
+) -> Result<bool, ApiError> {
+    if entry.key.is_empty() && verb != Verb::DeleteTree {
+        return Err(ApiError::bad_request("Missing key name"));
+    }
+    let name = <&str>::from(verb).into();
+    let method = Apply::new(ApplyRequest { entry, verb: name })?;
+    Ok(app.api.write(context, method).await? || !verb.has_condition())
+}
+
+/// Gives the verb of the one parameter among `choices` that the query has.
+fn verb(query: &Query, choices: &[(&str, Verb)]) -> Result<Option<Verb>, ApiError> {
+    let given = choices.iter().filter(|(name, _)| query.has(name));
+    let choice = given.at_most_one().map_err(|given| {
+        let mut pairs = given.map(|(name, _)| {
+            let value = query.get(name).map(herald_base::document::shown);
+            format!("{name}={}", value.unwrap_or_default())
+        });
+        ApiError::bad_request(format!("Conflicting flags: {}", pairs.join("&")))
+    })?;
+    Ok(choice.map(|(_, verb)| *verb))
+}

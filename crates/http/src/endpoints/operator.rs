@@ -1,0 +1,238 @@
+//! `/v1/operator/raft` and `/v1/operator/catalog`: the servers of the cluster, and whether their
+//! catalogs are equal.
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::routing::delete;
+use serde::Serialize;
+
+use herald_api::methods::status::{Configuration, RaftServers};
+use herald_gossip::tags;
+use herald_types::{Member, MemberStatus, NodeId};
+
+use crate::control::ClusterServer;
+use crate::error::ApiError;
+use crate::extract::Context;
+use crate::json::Json;
+use crate::query::{Query, cut};
+use crate::routes::Routes;
+use crate::{App, Shared};
+
+/// Most servers that a client agent names in its refusal.
+const NAMED_MAX: usize = 3;
+
+/// Adds the paths of this group.
+pub(crate) fn routes(routes: Routes) -> Routes {
+    routes
+        .read("/v1/operator/raft/configuration", configuration)
+        .methods(
+            "/v1/operator/raft/peer",
+            delete(remove_peer),
+            "OPTIONS,DELETE",
+        )
+        .read("/v1/operator/catalog/digest", digest)
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct DigestShape {
+    index: u64,
+    digest: String,
+}
+
+/// `GET /v1/operator/raft/configuration?dc`: Lists the servers of the cluster, as one of them knows
+/// them.
+///
+/// Answer: object.
+///
+/// # Errors
+/// 500: no server answers.
+async fn configuration(
+    State(app): State<Shared>,
+    Context(context): Context,
+) -> Result<Json<RaftServers>, ApiError> {
+    Ok(Json(app.api.look_up::<Configuration>(&context).await?))
+}
+
+/// `DELETE /v1/operator/raft/peer`: Takes a server out of the cluster.
+///
+/// The leader takes the server in again if it is alive in the pool.
+///
+/// - `id`: Id of the server.
+/// - `address`: Address and port of the server, instead of `id`.
+///
+/// # Errors
+/// 400: the request has neither `id` nor `address`, or both. 500: the cluster has no such server,
+/// or this one does not lead.
+async fn remove_peer(
+    State(app): State<Shared>,
+    Context(context): Context,
+    query: Query,
+) -> Result<StatusCode, ApiError> {
+    app.api.require_local(&context)?;
+    let choice = Choice::of(&query)?;
+    let id = choice.find(&app.cluster_servers()?)?;
+    let removed = app.control.remove_server(id).await;
+    removed.map_err(|error| ApiError::internal(error.to_string()))?;
+    Ok(StatusCode::OK)
+}
+
+/// `GET /v1/operator/catalog/digest`: Gives a checksum of this server's catalog.
+///
+/// Servers that have applied the same log answer the same. The request reads the whole catalog.
+///
+/// Answer: object.
+///
+/// # Errors
+/// 500: this is a client agent, or it is stopping. 503: too many large answers are being made.
+async fn digest(
+    State(app): State<Shared>,
+    Context(context): Context,
+) -> Result<Response, ApiError> {
+    app.api.require_local(&context)?;
+    app.cluster_servers()?;
+    let state = app.api.replica(&context)?;
+    let work = move || DigestShape {
+        index: state.applied().0,
+        digest: format!("{:016x}", state.digest()),
+    };
+    Ok(Json(app.turns.run(work).await?).into_response())
+}
+
+/// Which server is meant.
+#[derive(Debug, PartialEq, Eq)]
+enum Choice {
+    Id(String),
+    Address(String),
+}
+
+impl Choice {
+    /// Reads `?id=` or `?address=`.
+    ///
+    /// # Errors
+    /// 400: neither or both are given.
+    fn of(query: &Query) -> Result<Self, ApiError> {
+        match (query.get_filled("id"), query.get_filled("address")) {
+            (Some(id), None) => Ok(Self::Id(id.to_owned())),
+            (None, Some(address)) => Ok(Self::Address(address.to_owned())),
+            (None, None) => Err(ApiError::bad_request(
+                "Bad request: Must specify either ?id with the server's ID or ?address with \
+                 IP:port of peer to remove",
+            )),
+            (Some(_), Some(_)) => Err(ApiError::bad_request(
+                "Bad request: Must specify only one of ?id or ?address",
+            )),
+        }
+    }
+
+    /// # Errors
+    /// 500, as in Consul: there is no such server.
+    fn find(&self, servers: &[ClusterServer]) -> Result<NodeId, ApiError> {
+        let (what, text) = match self {
+            Self::Id(text) => ("id", text),
+            Self::Address(text) => ("address", text),
+        };
+        let mut servers = servers.iter();
+        let found = servers.find(|server| match self {
+            Self::Id(id) => server.id.to_string().eq_ignore_ascii_case(id),
+            Self::Address(address) => server.address.to_string() == *address,
+        });
+        let server = found.ok_or_else(|| {
+            let text = cut(text);
+            ApiError::internal(format!(
+                "{what} {text} was not found in the Raft configuration"
+            ))
+        })?;
+        Ok(server.id)
+    }
+}
+
+impl App {
+    /// The servers of the cluster.
+    ///
+    /// # Errors
+    /// 500: this is a client agent.
+    fn cluster_servers(&self) -> Result<Vec<ClusterServer>, ApiError> {
+        let servers = self.control.servers();
+        servers.ok_or_else(|| ApiError::internal(ask_a_server(&self.control.members(false))))
+    }
+}
+
+/// Refuses a request on a client agent, and names servers that can answer it.
+fn ask_a_server(members: &[Member]) -> String {
+    let servers = members.iter().filter_map(tags::Server::of);
+    let alive = servers.filter(|server| server.status == MemberStatus::Alive);
+    let named = alive.map(|server| format!("{} ({})", server.name, server.address.ip()));
+    let named: Vec<_> = named.take(NAMED_MAX).collect();
+    let asked = "this agent is a client and does not know: ask a server";
+    match named.as_slice() {
+        [] => asked.to_owned(),
+        named => format!("{asked}, such as {}", named.join(", ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn server(number: u8) -> ClusterServer {
+        ClusterServer {
+            id: NodeId::from_u128(number.into()),
+            address: ([10, 0, 0, number], 8300).into(),
+        }
+    }
+
+    fn found(query: &str) -> Result<NodeId, (u16, String)> {
+        let told = |error: ApiError| (error.status().as_u16(), error.text().to_owned());
+        let choice = Choice::of(&Query::parse(query).unwrap()).map_err(told)?;
+        choice.find(&[server(1), server(2)]).map_err(told)
+    }
+
+    #[test]
+    fn servers_are_shown_as_the_reference_shows_them() {
+        let server = herald_api::methods::status::RaftServer {
+            id: NodeId::from_u128(1).to_string(),
+            node: "s1".to_owned(),
+            address: "10.0.0.1:8300".to_owned(),
+            leads: true,
+            protocol_version: "3".to_owned(),
+            votes: true,
+        };
+        let shape = RaftServers {
+            servers: vec![server],
+            index: 0,
+        };
+        let text = String::from_utf8(crate::json::to_vec(&shape).unwrap()).unwrap();
+        assert_eq!(
+            text,
+            "{\"Servers\":[{\"ID\":\"00000000-0000-0000-0000-000000000001\",\"Node\":\"s1\",\
+             \"Address\":\"10.0.0.1:8300\",\"Leader\":true,\"ProtocolVersion\":\"3\",\
+             \"Voter\":true}],\"Index\":0}"
+        );
+    }
+
+    #[test]
+    fn a_server_is_chosen_by_its_id_or_its_address() {
+        let second = NodeId::from_u128(2);
+        assert_eq!(found("address=10.0.0.2:8300"), Ok(second));
+        assert_eq!(found(&format!("id={second}")), Ok(second));
+    }
+
+    #[test]
+    fn a_choice_of_none_of_two_or_of_nobody_is_refused() {
+        let refused = |query| found(query).unwrap_err();
+        let (status, text) = refused("");
+        assert_eq!(status, 400);
+        assert!(
+            text.starts_with("Bad request: Must specify either ?id"),
+            "{text}"
+        );
+        let both = "Bad request: Must specify only one of ?id or ?address";
+        assert_eq!(refused("id=a&address=b"), (400, both.to_owned()));
+        let nobody = "address \"x\" was not found in the Raft configuration";
+        assert_eq!(refused("address=x"), (500, nobody.to_owned()));
+        let nobody = "id \"x\" was not found in the Raft configuration";
+        assert_eq!(refused("id=x"), (500, nobody.to_owned()));
+    }
+}

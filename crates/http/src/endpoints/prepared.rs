@@ -1,0 +1,217 @@
+//! `/v1/query`: prepared queries, which select instances by a stored definition.
+
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::Response;
+use axum::routing;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use herald_api::ReadMeta;
+use herald_api::Row as _;
+use herald_api::methods::query::{self, Apply, ExecuteRequest, PreparedQuery, QueryIdRequest};
+use herald_api::wire::{QueryMeta, QuerySource, Text, record};
+use herald_base::document::{Dialect, Fields};
+use herald_types::Consistency;
+
+use crate::Shared;
+use crate::error::ApiError;
+use crate::extract::Context;
+use crate::extract::{ApiBody, ApiJson, Tail};
+use crate::json::{self, Json};
+use crate::query::cut;
+use crate::read::Get;
+use crate::reply;
+use crate::routes::Routes;
+
+/// Adds the paths of this group.
+pub(crate) fn routes(routes: Routes) -> Routes {
+    let one = routing::get(show).put(update).delete(delete);
+    routes
+        .methods(
+            "/v1/query",
+            routing::get(list).post(create),
+            "OPTIONS,GET,POST",
+        )
+        .methods("/v1/query/{tail}", one, "OPTIONS,GET,PUT,DELETE")
+        .read("/v1/query/{tail}/execute", execute)
+        .read("/v1/query/{tail}/explain", explain)
+}
+
+impl ApiBody for PreparedQuery<'_> {
+    const DIALECT: Dialect = Dialect::StrictBody;
+    const READER: fn(&mut Fields<'_>) -> Self = Self::from_fields;
+}
+
+/// `GET /v1/query`: Lists the prepared queries.
+///
+/// Answer: list of `PreparedQuery`.
+async fn list(get: Get) -> Result<Response, ApiError> {
+    get.answer::<query::List>(&get.datacenter()?).await
+}
+
+/// `POST /v1/query?dc`: Creates a prepared query, and answers with its `ID`.
+///
+/// Body: `PreparedQueryBody`.
+/// Answer: object.
+///
+/// # Errors
+/// 400: the definition is invalid, its name is taken, or its session is unknown.
+/// 429: there are too many queries.
+async fn create(
+    State(app): State<Shared>,
+    Context(context): Context,
+    ApiJson(query): ApiJson<PreparedQuery<'static>>,
+) -> Result<Json<Value>, ApiError> {
+    let id = app.api.write(&context, Apply::create(query)?).await?;
+    Ok(Json(json!({"ID": id})))
+}
+
+/// `GET /v1/query/:id`: Shows a prepared query.
+///
+/// Answer: list of `PreparedQuery`.
+///
+/// # Errors
+/// 404: no query has the id.
+async fn show(get: Get) -> Result<Response, ApiError> {
+    let id = get.tail("query ID")?.into();
+    get.answer::<query::Get>(&QueryIdRequest {
+        id,
+        ..QueryIdRequest::default()
+    })
+    .await
+}
+
+/// `PUT /v1/query/:id?dc`: Replaces a prepared query.
+///
+/// Body: `PreparedQueryBody`.
+///
+/// # Errors
+/// 400: no query has the id, the definition is invalid, its name is taken, or its session is unknown.
+async fn update(
+    State(app): State<Shared>,
+    Context(context): Context,
+    Tail(id): Tail,
+    ApiJson(mut query): ApiJson<PreparedQuery<'static>>,
+) -> Result<StatusCode, ApiError> {
+    query.id = id.into();
+    app.api.write(&context, Apply::update(query)?).await?;
+    Ok(StatusCode::OK)
+}
+
+/// `DELETE /v1/query/:id?dc`: Deletes a prepared query.
+///
+/// # Errors
+/// 400: no query has the id.
+async fn delete(
+    State(app): State<Shared>,
+    Context(context): Context,
+    Tail(id): Tail,
+) -> Result<StatusCode, ApiError> {
+    app.api.write(&context, Apply::delete(&id)).await?;
+    Ok(StatusCode::OK)
+}
+
+/// `GET /v1/query/:name/execute?cached`: Runs the prepared query with this name or id.
+///
+/// The answer has `Service`, `DNS`, and in `Nodes` the instances as `/v1/health/service` shows them.
+/// It never waits for a change.
+///
+/// - `near`: Sorts by round-trip time from this node. `_agent` is the agent's own, and `_ip` the one
+///   with the address of the client or of its `X-Forwarded-For`.
+/// - `limit`: Most instances.
+/// - `connect`: Asks for the proxies of a service mesh. herald has none.
+///
+/// Answer: object.
+///
+/// # Errors
+/// 400: a parameter is invalid, or the id is that of a template. 404: no query has the name or id.
+async fn execute(get: Get, headers: HeaderMap) -> Result<Response, ApiError> {
+    let get = get.cacheable()?;
+    let (app, context) = (&get.app, &get.context);
+    let forwarded = headers
+        .get("x-forwarded-for")
+        .and_then(|all| all.to_str().ok()?.split(',').next()?.trim().parse().ok());
+    let client = forwarded.or(context.source).map(|ip| ip.to_string());
+    let limit = get.query.get_filled("limit").unwrap_or("0");
+    let place = |node: Text<'static>, ip: Option<String>| QuerySource {
+        datacenter: app.api.datacenter().as_str().into(),
+        ip: ip.unwrap_or_default().into(),
+        node,
+        ..QuerySource::default()
+    };
+    let request = ExecuteRequest {
+        name: get.tail("query name")?.into(),
+        limit: limit.parse().map_err(|_| {
+            ApiError::bad_request(format!("Bad limit: {} is no integer", cut(limit)))
+        })?,
+        connect: get.query.switch("connect")?,
+        source: place(
+            get.query.get("near").unwrap_or_default().to_owned().into(),
+            client,
+        ),
+        agent: place(app.local.node_name().to_string().into(), None),
+        ..ExecuteRequest::default()
+    };
+    let consistency = get.named_consistency();
+    let own = app.api.translates().then(|| app.api.datacenter().clone());
+    let answer = app
+        .api
+        .execute(context, &request, &app.turns, move |mut result, meta| {
+            if own.is_some_and(|own| result.datacenter != own.as_str()) {
+                result.nodes.translate();
+            }
+            (with_meta(result, meta, consistency), meta)
+        });
+    let (body, meta) = answer.await.map_err(ApiError::of_read)?;
+    Ok(get.marked(json::body_response(body?), meta))
+}
+
+record! {
+    /// The definition that a name stands for.
+    Explanation<'a> {
+        "Query" query: Option<PreparedQuery<'a>>,
+    }
+}
+
+/// `GET /v1/query/:name/explain`: Shows the prepared query that a name or id would run.
+///
+/// The answer has the definition in `Query`; a template is filled in.
+///
+/// Answer: object.
+///
+/// # Errors
+/// 400: the id is that of a template. 404: no query has the name or id.
+async fn explain(get: Get) -> Result<Response, ApiError> {
+    let name = get.tail("query name")?.into();
+    let request = ExecuteRequest {
+        name,
+        ..ExecuteRequest::default()
+    };
+    let answer = get.read::<query::Explain>(&request).await?;
+    let (meta, consistency) = (answer.meta, get.context.consistency);
+    let response = get.respond(answer, move |mut rows| {
+        with_meta(Explanation { query: rows.next() }, meta, consistency).map(json::body_response)
+    });
+    response.await
+}
+
+/// Writes the fields of `body`, and behind them what the headers of a read say.
+fn with_meta(
+    body: impl Serialize,
+    meta: ReadMeta,
+    consistency: Consistency,
+) -> serde_json::Result<Vec<u8>> {
+    #[derive(Serialize)]
+    struct Both<A, B> {
+        #[serde(flatten)]
+        body: A,
+        #[serde(flatten)]
+        meta: B,
+    }
+    let meta = QueryMeta {
+        consistency_level: reply::level(consistency).into(),
+        ..meta.into()
+    };
+    json::to_vec(&Both { body, meta })
+}

@@ -1,0 +1,120 @@
+//! `/v1/prometheus/sd`: lists instances as targets for the `http_sd_configs` of Prometheus.
+//!
+//! The labels are those that Prometheus makes itself with `consul_sd_configs`, so relabel rules carry
+//! over. `docs/consumers.md` lists them.
+
+use std::collections::BTreeMap;
+
+use axum::response::Response;
+
+use herald_api::methods::internal::ServiceDump;
+use herald_api::wire::{CheckServiceNode, Map, ServiceDumpRequest, Text, record};
+use herald_local::Health;
+use herald_types::{NODE_MAINTENANCE, SERVICE_MAINTENANCE};
+
+use crate::error::ApiError;
+use crate::json;
+use crate::read::Get;
+use crate::routes::Routes;
+
+record! {
+    /// The address of one instance, with its labels.
+    TargetGroup<'a> {
+        "targets" targets: Vec<Text<'a>>,
+        "labels" labels: Map<'a, Text<'a>>,
+    }
+}
+
+/// Adds the paths of this group.
+pub(crate) fn routes(routes: Routes) -> Routes {
+    routes.read("/v1/prometheus/sd", targets)
+}
+
+/// `GET /v1/prometheus/sd?filter&node-meta&tag`: Lists instances as targets for the `http_sd_configs`
+/// of Prometheus.
+///
+/// Each instance has a group of its own, with the labels of `consul_sd_configs`. The filter selects
+/// instances, as that of `/v1/health/service` does.
+///
+/// - `service`: Keeps the instances of this service; may be repeated. All services by default.
+/// - `passing`: Keeps only the instances whose checks all pass.
+///
+/// Answer: list of `TargetGroup`.
+async fn targets(get: Get) -> Result<Response, ApiError> {
+    let service_names: Vec<_> = get.query.all("service").map(Text::from).collect();
+    if service_names.iter().any(|name| name.is_empty()) {
+        return Err(ApiError::bad_request("Missing service name"));
+    }
+    let selectors = get.selectors()?;
+    let request = ServiceDumpRequest {
+        service_names,
+        service_tags: selectors.service_tags.unwrap_or_default(),
+        node_meta: selectors.node_meta,
+        health_filter: selectors.health_filter,
+        options: selectors.options,
+        ..ServiceDumpRequest::default()
+    };
+    get.answer_with::<ServiceDump>(&request, |rows| json::list(rows.map(TargetGroup::new)))
+        .await
+}
+
+impl<'a> TargetGroup<'a> {
+    fn new(row: CheckServiceNode<'a>) -> Self {
+        let health = health(&row);
+        let node = row.node.unwrap_or_default();
+        let service = row.service.unwrap_or_default();
+        let host = if service.address.is_empty() {
+            &node.address
+        } else {
+            &service.address
+        };
+        let target = if host.contains(':') {
+            format!("[{host}]:{}", service.port)
+        } else {
+            format!("{host}:{}", service.port)
+        };
+        // With commas at both ends, the pattern `.*,tag,.*` finds a tag at any place.
+        let tags = format!(",{},", service.tags.unwrap_or_default().join(","));
+        let fixed = [
+            ("address", node.address),
+            ("dc", node.datacenter),
+            ("health", health.into()),
+            ("node", node.node),
+            ("service", service.service),
+            ("service_address", service.address),
+            ("service_id", service.id),
+            ("service_port", service.port.to_string().into()),
+            ("tags", tags.into()),
+        ];
+        // Keys such as `a-b` and `a_b` give one name, which JSON must have only once.
+        let mut labels = BTreeMap::from(fixed.map(|(name, value)| (label(name, ""), value)));
+        for (prefix, pairs) in [
+            ("metadata_", node.meta),
+            ("service_metadata_", service.meta),
+            ("tagged_address_", node.tagged_addresses),
+        ] {
+            let pairs = pairs.unwrap_or_default().0.into_iter();
+            labels.extend(pairs.map(|(key, value)| (label(prefix, &key), value)));
+        }
+        Self {
+            targets: vec![target.into()],
+            labels: Map(labels.into_iter().collect()),
+        }
+    }
+}
+
+/// Names the health as Prometheus does. It knows no drain, so that one is `critical`.
+fn health(row: &CheckServiceNode<'_>) -> &'static str {
+    let mut checks = row.checks.iter().flatten();
+    if checks.any(|it| it.id == NODE_MAINTENANCE || it.id.starts_with(SERVICE_MAINTENANCE)) {
+        Health::Maintenance.as_str()
+    } else {
+        row.status().as_str()
+    }
+}
+
+/// Makes the name of a label. Prometheus refuses a whole answer for one name with other characters.
+fn label(prefix: &str, key: &str) -> Text<'static> {
+    let key = key.replace(|character: char| !character.is_ascii_alphanumeric(), "_");
+    format!("__meta_consul_{prefix}{key}").into()
+}

@@ -1,0 +1,252 @@
+//! `/v1/session`: the holders of locks.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::response::{IntoResponse, Response};
+use serde_json::json;
+
+use herald_api::methods::health::ServiceNodes;
+use herald_api::methods::session::{
+    self, Apply, ApplyRequest, Renew, RenewReply, ServiceCheck, SessionRecord, SessionRequest,
+};
+use herald_api::wire::{ServiceRequest, Text, nanoseconds};
+use herald_api::{HealthFilter, MethodError, Read, RowIter, Write as _};
+use herald_base::document::{self, Dialect, Field, Fields, Value};
+use herald_types::{Consistency, RequestContext, SERF_HEALTH, SERVERS_SERVICE};
+
+use crate::Shared;
+use crate::error::ApiError;
+use crate::extract::Context;
+use crate::extract::{ApiBody, Octets, Tail, read_body};
+use crate::json::{self, Json};
+use crate::query::shown;
+use crate::read::Get;
+use crate::reply;
+use crate::routes::Routes;
+
+/// The lock-delay of a session that names none.
+const LOCK_DELAY: Duration = Duration::from_secs(15);
+/// A lock-delay that is a number below this counts seconds, else nanoseconds.
+const SECONDS_MAX: u64 = 1_000;
+
+/// Adds the paths of this group.
+pub(crate) fn routes(routes: Routes) -> Routes {
+    routes
+        .write("/v1/session/create", create)
+        .write_below("/v1/session/destroy/", destroy)
+        .write_below("/v1/session/renew/", renew)
+        .read_below("/v1/session/info/", info)
+        .read_below("/v1/session/node/", node)
+        .read("/v1/session/list", list)
+}
+
+/// The body of a new session, with the defaults of the HTTP API. Its node may still be missing.
+pub(crate) struct SessionBody {
+    node: Option<Text<'static>>,
+    session: SessionRecord<'static>,
+}
+
+impl ApiBody for SessionBody {
+    const DIALECT: Dialect = Dialect::LenientBody;
+    const READER: fn(&mut Fields<'_>) -> Self = |fields| {
+        let checks: Option<Vec<_>> = fields.get("Checks");
+        // An empty list of the older name asks for a session without any check.
+        let usual = checks.as_ref().is_none_or(|it| !it.is_empty());
+        let usual = usual.then(|| vec![SERF_HEALTH.into()]);
+        let service_check = |field: &mut Field<'_>| {
+            field.object(|fields| ServiceCheck {
+                id: fields.get("ID"),
+                ..ServiceCheck::default()
+            })
+        };
+        let session = SessionRecord {
+            name: fields.get("Name"),
+            lock_delay: nanoseconds(fields.with("LockDelay", lock_delay).or(Some(LOCK_DELAY))),
+            behavior: fields.get("Behavior"),
+            ttl: fields.get("TTL"),
+            node_checks: fields.get::<Option<_>>("NodeChecks").or(usual),
+            service_checks: Some(fields.with("ServiceChecks", |it| it.list(service_check))),
+            checks,
+            ..SessionRecord::default()
+        };
+        let node = fields.get("Node");
+        Self { node, session }
+    };
+}
+
+#[expect(
+    clippy::option_option,
+    reason = "the outer one is that of every reader"
+)]
+fn lock_delay(field: &mut Field<'_>) -> Option<Option<Duration>> {
+    match &field.node.value {
+        Value::Number(number) if number.as_u64().is_some_and(|it| it < SECONDS_MAX) => {
+            Some(number.as_u64().map(Duration::from_secs))
+        }
+        _ => field.get(),
+    }
+}
+
+/// Reads the body of a new session. It may be empty, and `null` for a list of checks is the empty list.
+fn read_session(octets: &[u8]) -> Result<SessionBody, ApiError> {
+    let is_empty = octets.trim_ascii().is_empty();
+    let mut body = document::json::parse_body(if is_empty { b"{}" } else { octets })?;
+    if let Value::Object(entries) = &mut body.value {
+        for entry in entries.iter_mut().filter(|it| it.node.value == Value::Null) {
+            if entry.key.to_ascii_lowercase().ends_with("checks") {
+                entry.node.value = Value::List(Vec::new());
+            }
+        }
+    }
+    Ok(read_body(body)?.0)
+}
+
+/// `PUT /v1/session/create?dc`: Creates a session, and answers with its `ID`.
+///
+/// The session ends with its node, when one of its checks turns critical or goes, or twice its `TTL` after
+/// its last renewal. By default it has this agent's node, the check `serfHealth`, no `TTL`, a `LockDelay` of
+/// 15 s and the `Behavior` `release`. `"Checks": []` leaves out the check. In another datacenter, its node is
+/// a healthy server there.
+///
+/// Body: `SessionBody`.
+/// Answer: `object`.
+///
+/// # Errors
+/// 400: a field is wrong, the node or a check is missing, or a check is critical. 429: there are too many
+/// sessions. 500: the `TTL` is out of range, or there is no leader.
+async fn create(
+    State(app): State<Shared>,
+    Context(context): Context,
+    Octets(body): Octets,
+) -> Result<Json<serde_json::Value>, ApiError> {
+    let SessionBody { node, mut session } = read_session(&body)?;
+    session.node = match node {
+        Some(node) => node,
+        None if app.api.is_foreign(&context) => healthy_server(&app, &context).await?.into(),
+        None => app.local.node_name().to_string().into(),
+    };
+    let verb = "create".into();
+    let method = Apply::new(ApplyRequest { verb, session })?;
+    Ok(Json(json!({"ID": app.api.write(&context, method).await?})))
+}
+
+/// Names a healthy server of another datacenter, which does not know this agent's node.
+async fn healthy_server(app: &Shared, context: &RequestContext) -> Result<String, ApiError> {
+    let request = ServiceRequest {
+        service_name: SERVERS_SERVICE.into(),
+        health_filter: HealthFilter::Passing as i64,
+        ..ServiceRequest::default()
+    };
+    let context = RequestContext {
+        index: None,
+        ..context.clone()
+    };
+    let answer = app.api.read::<ServiceNodes>(&context, &request).await?;
+    let node = answer.encode(&app.turns, |mut rows| {
+        rows.find_map(|row| Some(row.node?.node.into()))
+    });
+    node.await?
+        .ok_or_else(|| ApiError::internal("the datacenter has no healthy server").retry())
+}
+
+/// `PUT /v1/session/destroy/:id?dc`: Ends a session, and frees its locks after their lock-delay.
+///
+/// A missing session is no error.
+///
+/// Answer: `boolean`.
+///
+/// # Errors
+/// 400: the id is missing. 500: there is no leader.
+async fn destroy(
+    State(app): State<Shared>,
+    Context(context): Context,
+    Tail(id): Tail,
+) -> Result<Json<bool>, ApiError> {
+    let session = SessionRecord {
+        id: required(&id)?.into(),
+        ..SessionRecord::default()
+    };
+    let verb = "destroy".into();
+    let method = Apply::new(ApplyRequest { verb, session })?;
+    app.api.write(&context, method).await?;
+    Ok(Json(true))
+}
+
+/// `PUT /v1/session/renew/:id?dc`: Starts the time to live of a session again.
+///
+/// Answer: list of `SessionRecord`.
+///
+/// # Errors
+/// 400: the id is missing. 404: the session has ended. 500: there is no leader.
+async fn renew(
+    State(app): State<Shared>,
+    Context(context): Context,
+    Tail(id): Tail,
+) -> Result<Response, ApiError> {
+    let method = Renew::new(SessionRequest::new(required(&id)?))?;
+    let reply = app.api.write(&context, method).await?;
+    let reply: RenewReply<'_> = reply.decode().map_err(MethodError::from)?;
+    match reply.sessions.filter(|it| !it.is_empty()) {
+        Some(sessions) => Ok(Json(sessions).into_response()),
+        None => Err(ApiError::not_found(format!(
+            "Session id '{}' not found",
+            shown(&id)
+        ))),
+    }
+}
+
+fn required(id: &str) -> Result<&str, ApiError> {
+    let id = Some(id).filter(|id| !id.is_empty());
+    id.ok_or_else(|| ApiError::bad_request("Missing session"))
+}
+
+/// `GET /v1/session/info/:id`: Shows a session; the list is empty if it has ended.
+///
+/// Answer: list of `SessionRecord`.
+async fn info(get: Get) -> Result<Response, ApiError> {
+    let request = SessionRequest::new(get.tail("session")?);
+    answer::<session::Get>(&get, &request).await
+}
+
+/// `GET /v1/session/node/:node`: Lists the sessions of a node.
+///
+/// Answer: list of `SessionRecord`.
+async fn node(get: Get) -> Result<Response, ApiError> {
+    answer::<session::OfNode>(&get, &get.node()?).await
+}
+
+fn answer<'a, M: Read>(
+    get: &'a Get,
+    request: &M::Request<'_>,
+) -> impl Future<Output = Result<Response, ApiError>> + use<'a, M> {
+    let response = get.answer::<M>(request);
+    async { response.await.map(reply::without_consistency) }
+}
+
+/// `GET /v1/session/list`: Lists all sessions.
+///
+/// A session with a `TTL` has the field `ExpiresIn`, the time until it ends without a renewal. Only the
+/// leader knows that, so a `stale` read lacks it.
+///
+/// Answer: list of `SessionRecord`.
+async fn list(get: Get) -> Result<Response, ApiError> {
+    let answer = get
+        .read::<session::List>(&SessionRequest::default())
+        .await?;
+    let mut left = HashMap::new();
+    if get.context.consistency != Consistency::Stale {
+        left = get.app.api.time_left(&get.context, "").await;
+    }
+    let encode = move |rows: RowIter<'_, session::List>| {
+        let rows = rows.map(|row| SessionRecord {
+            expires_in: nanoseconds(left.get(&*row.id).copied()),
+            ..row
+        });
+        json::list(rows).map(json::body_response)
+    };
+    get.respond(answer, encode)
+        .await
+        .map(reply::without_consistency)
+}

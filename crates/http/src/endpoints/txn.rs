@@ -1,0 +1,143 @@
+//! `/v1/txn`: transactions over keys and the catalog.
+
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::Response;
+use serde::Serialize;
+
+use herald_api::methods::kv::validate_size;
+use herald_api::methods::txn::{
+    Apply, ReadOnly, TxnOperation, TxnReply, TxnRequest, without_results,
+};
+use herald_api::turns::ROW_OCTETS;
+use herald_api::wire::Encoded;
+use herald_api::{MethodError, Write as _};
+use herald_base::document::{self, Dialect, Entry, Fields, Node, Problem, Value};
+use herald_types::Consistency;
+
+use crate::Shared;
+use crate::error::ApiError;
+use crate::extract::Context;
+use crate::extract::{ApiBody, Octets, read_body};
+use crate::routes::Routes;
+use crate::server::response_budget::OverBudget;
+use crate::{json, reply};
+
+/// Adds the paths of this group.
+pub(crate) fn routes(routes: Routes) -> Routes {
+    routes.write("/v1/txn", transact)
+}
+
+/// The list that is the body, under the name `Ops`: readers take objects.
+pub(crate) struct TxnBody(Vec<TxnOperation<'static>>);
+
+impl ApiBody for TxnBody {
+    const DIALECT: Dialect = Dialect::StrictBody;
+    const READER: fn(&mut Fields<'_>) -> Self = |fields| Self(fields.get("Ops"));
+}
+
+fn read_operations(octets: &[u8]) -> Result<TxnBody, Problem> {
+    let node = document::json::parse_body(octets)?;
+    let value = Value::Object(vec![Entry {
+        key: "Ops".to_owned(),
+        place: node.place.clone(),
+        node,
+        replaces: None,
+    }]);
+    let body = Node {
+        value,
+        ..Node::default()
+    };
+    read_body(body).map(|(body, _)| body)
+}
+
+/// `PUT /v1/txn?dc&stale&consistent`: Carries out up to 128 operations in order, all or none.
+///
+/// A transaction that only reads makes no entry in the log, and may be `stale` or `consistent`.
+///
+/// Body: list of `TxnOperationBody`.
+/// Answer: `TxnReply`.
+///
+/// # Errors
+/// 400: the body cannot be read. 409: operations failed; `Errors` names each, and nothing changed.
+/// 413: the body or a value is too large, or there are too many operations. 429: the store is full.
+/// 500: there is no leader.
+async fn transact(
+    State(app): State<Shared>,
+    Context(context): Context,
+    Octets(body): Octets,
+) -> Result<Response, ApiError> {
+    let TxnBody(operations) = read_operations(&body).map_err(|problem| {
+        ApiError::bad_request(format!("Failed to parse body: {}", problem.in_body()))
+    })?;
+    // The server does so too, but a client agent could not tell its refusal from other errors.
+    for operation in operations.iter().filter_map(|it| it.key.as_ref()) {
+        validate_size(
+            &operation.entry.key,
+            &operation.entry.value.0,
+            app.api.limits(),
+        )?;
+    }
+    let writes = operations.iter().any(TxnOperation::writes);
+    let mut request = TxnRequest {
+        operations,
+        ..TxnRequest::default()
+    };
+    let reply = if writes {
+        app.api.write(&context, Apply::new(request)?).await?
+    } else {
+        request.options.allow_stale = context.consistency == Consistency::Stale;
+        request.options.require_consistent = context.consistency == Consistency::Consistent;
+        app.api.write(&context, ReadOnly::new(request)?).await?
+    };
+    let rows = reply.0.len().div_ceil(ROW_OCTETS);
+    // A client must not take a missing turn for a reason to repeat the transaction.
+    let responded = app
+        .turns
+        .run_for(rows, move || respond(&reply, writes))
+        .await;
+    responded.map_err(|error| without_results(writes, &error.to_string()))?
+}
+
+/// The answer to a transaction of reads, which says how fresh it is.
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct ReadReply<'a> {
+    #[serde(flatten)]
+    reply: &'a TxnReply<'a>,
+    /// Always 1, as in Consul: a transaction is no long poll.
+    index: u64,
+    last_contact: i64,
+    known_leader: bool,
+    consistency_level: &'static str,
+}
+
+fn respond(reply: &Encoded, writes: bool) -> Result<Response, ApiError> {
+    let reply: TxnReply<'_> = reply.decode().map_err(MethodError::from)?;
+    let mut response;
+    if writes {
+        response = json::body_response(json::to_vec(&reply)?);
+    } else {
+        response = json::body_response(json::to_vec(&ReadReply {
+            reply: &reply,
+            index: 1,
+            last_contact: reply.last_contact,
+            known_leader: reply.known_leader,
+            consistency_level: "",
+        })?);
+        let last_contact = Duration::from_nanos(reply.last_contact.unsigned_abs());
+        reply::mark_freshness(response.headers_mut(), reply.known_leader, last_contact);
+    }
+    if reply.errors.is_some_and(|errors| !errors.is_empty()) {
+        *response.status_mut() = StatusCode::CONFLICT;
+    } else {
+        response.extensions_mut().insert(if writes {
+            OverBudget(|reason| without_results(true, reason).into())
+        } else {
+            OverBudget(|reason| without_results(false, reason).into())
+        });
+    }
+    Ok(response)
+}

@@ -1,0 +1,238 @@
+//! Error answers: a status and a plain text that names what is wrong.
+
+use std::borrow::Cow;
+
+use axum::body::Body;
+use axum::http::StatusCode;
+use axum::http::header::{CONNECTION, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
+use axum::response::{IntoResponse, Response};
+
+use herald_api::turns::TurnError;
+use herald_api::{MethodError, ProposeError, QueryMiss, RemoteError};
+
+use super::reply;
+
+/// Media type of error answers.
+const MEDIA_TYPE: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
+/// Pause after which a refused client may try again, in seconds.
+const RETRY_SECONDS: HeaderValue = HeaderValue::from_static("1");
+
+/// A request without a result. Whether state changed is said where the error is made; a refused
+/// request changes nothing.
+#[derive(Debug)]
+pub(crate) struct ApiError {
+    status: StatusCode,
+    text: Cow<'static, str>,
+    retry: bool,
+    close: bool,
+    /// Failed reads of shared state still carry index headers, which clients unpack first.
+    indexed: bool,
+}
+
+impl ApiError {
+    /// An answer with this status; `text` is the whole body.
+    pub(crate) fn new(status: StatusCode, text: impl Into<Cow<'static, str>>) -> Self {
+        Self {
+            status,
+            text: text.into(),
+            retry: false,
+            close: false,
+            indexed: false,
+        }
+    }
+
+    /// 400: the request is wrong and would be refused again.
+    pub(crate) fn bad_request(text: impl Into<Cow<'static, str>>) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, text)
+    }
+
+    /// 404: what the request names does not exist.
+    pub(crate) fn not_found(text: impl Into<Cow<'static, str>>) -> Self {
+        Self::new(StatusCode::NOT_FOUND, text)
+    }
+
+    /// 500: not the client's fault.
+    pub(crate) fn internal(text: impl Into<Cow<'static, str>>) -> Self {
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, text)
+    }
+
+    /// Adds `Retry-After`: the same request may succeed soon.
+    pub(crate) fn retry(mut self) -> Self {
+        self.retry = true;
+        self
+    }
+
+    /// Closes the connection after the answer: what follows on it cannot be told apart from the
+    /// rest of this request.
+    pub(crate) fn close(mut self) -> Self {
+        self.close = true;
+        self
+    }
+
+    /// Adds the index headers of a failed read.
+    pub(crate) fn indexed(mut self) -> Self {
+        self.indexed = true;
+        self
+    }
+
+    /// Answers a failed read of the replicated state, with index headers.
+    pub(crate) fn of_read(error: MethodError) -> Self {
+        Self::from(error).indexed()
+    }
+
+    /// The body.
+    pub(crate) fn text(&self) -> &str {
+        &self.text
+    }
+
+    /// The status.
+    #[cfg(test)]
+    pub(crate) fn status(&self) -> StatusCode {
+        self.status
+    }
+}
+
+impl IntoResponse for ApiError {
+    fn into_response(self) -> Response {
+        let body = match self.text {
+            Cow::Borrowed(text) => Body::from(text),
+            Cow::Owned(text) => Body::from(text),
+        };
+        let mut response = Response::new(body);
+        *response.status_mut() = self.status;
+        let headers = response.headers_mut();
+        headers.insert(CONTENT_TYPE, MEDIA_TYPE);
+        if self.retry {
+            headers.insert(RETRY_AFTER, RETRY_SECONDS);
+        }
+        if self.close {
+            headers.insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        if self.indexed {
+            reply::mark_failed_read(headers);
+        }
+        response
+    }
+}
+
+impl From<RemoteError> for ApiError {
+    fn from(error: RemoteError) -> Self {
+        let text = error.to_string();
+        match error {
+            RemoteError::Denied(_) => Self::new(StatusCode::FORBIDDEN, text),
+            RemoteError::Unavailable(_) => Self::internal(text).retry(),
+            // As agents of Consul, which cannot tell whose fault it is.
+            RemoteError::Refused(_)
+            | RemoteError::Full(_)
+            | RemoteError::NameTaken(_)
+            | RemoteError::Failed(_) => Self::internal(text),
+        }
+    }
+}
+
+impl From<MethodError> for ApiError {
+    fn from(error: MethodError) -> Self {
+        let text = error.to_string();
+        match error {
+            MethodError::NoPathToDatacenter | MethodError::Invalid(_) | MethodError::Refused(_) => {
+                Self::bad_request(text)
+            }
+            MethodError::Denied(_) => Self::new(StatusCode::FORBIDDEN, text),
+            MethodError::Query(QueryMiss::NotFound) => Self::not_found(text),
+            MethodError::Query(QueryMiss::TemplateById) => Self::bad_request(text),
+            MethodError::Turn(error) => error.into(),
+            MethodError::Full(_) | MethodError::TooMany(_) => {
+                Self::new(StatusCode::TOO_MANY_REQUESTS, text)
+            }
+            MethodError::NoServers
+            | MethodError::Fresh(_)
+            | MethodError::Propose(ProposeError::NoLeader | ProposeError::NoRoom) => {
+                Self::internal(text).retry()
+            }
+            MethodError::Matched(_)
+            | MethodError::UnknownKind(_)
+            | MethodError::Propose(ProposeError::Deadline { .. }) => Self::internal(text),
+            MethodError::TooLarge(_) | MethodError::Propose(ProposeError::TooLarge { .. }) => {
+                Self::new(StatusCode::PAYLOAD_TOO_LARGE, text)
+            }
+            MethodError::Propose(ProposeError::Busy { .. } | ProposeError::Backlog { .. }) => {
+                Self::new(StatusCode::TOO_MANY_REQUESTS, text).retry()
+            }
+            MethodError::Remote(error) => error.into(),
+        }
+    }
+}
+
+impl From<TurnError> for ApiError {
+    fn from(error: TurnError) -> Self {
+        let text = error.to_string();
+        match error {
+            TurnError::Busy => Self::new(StatusCode::SERVICE_UNAVAILABLE, text).retry(),
+            TurnError::Stopping => Self::internal(text).retry(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use herald_store::catalog::Refusal;
+
+    fn status_of(error: impl Into<ApiError>) -> (u16, bool) {
+        let response = error.into().into_response();
+        (
+            response.status().as_u16(),
+            response.headers().contains_key(RETRY_AFTER),
+        )
+    }
+
+    #[test]
+    fn writes_that_may_succeed_later_say_so() {
+        assert_eq!(
+            status_of(MethodError::Propose(ProposeError::NoLeader)),
+            (500, true)
+        );
+        let busy = ProposeError::Busy { limit: 1 };
+        assert_eq!(status_of(MethodError::Propose(busy)), (429, true));
+        let limit = Duration::from_secs(1);
+        assert_eq!(
+            status_of(MethodError::Propose(ProposeError::Deadline { limit })),
+            (500, false)
+        );
+    }
+
+    #[test]
+    fn a_client_agent_without_servers_says_so_in_the_words_that_clients_know() {
+        let error = ApiError::of_read(MethodError::NoServers);
+        assert_eq!(error.text(), "No known Consul servers");
+        let response = error.into_response();
+        assert_eq!(response.status().as_u16(), 500);
+        let index = response.headers().get("X-Consul-Index");
+        assert_eq!(index.unwrap(), "1");
+        assert_eq!(status_of(MethodError::NoServers), (500, true));
+    }
+
+    #[test]
+    fn large_answers_without_a_turn_are_503() {
+        assert_eq!(status_of(TurnError::Busy), (503, true));
+        assert_eq!(status_of(TurnError::Stopping), (500, true));
+    }
+
+    #[test]
+    fn mistakes_of_the_client_are_400() {
+        assert_eq!(
+            status_of(ApiError::of_read(MethodError::NoPathToDatacenter)),
+            (400, false)
+        );
+        assert_eq!(status_of(MethodError::NoPathToDatacenter), (400, false));
+        let refusal = Refusal::MissingService {
+            node: "a".to_owned(),
+        };
+        assert_eq!(
+            status_of(MethodError::Refused(refusal.into())),
+            (400, false)
+        );
+    }
+}

@@ -1,0 +1,331 @@
+//! Serves the reads of the API: turns a query string into a request, and the rows into JSON.
+
+use std::time::Duration;
+
+use axum::extract::{FromRequestParts, State};
+use axum::http::header::{CACHE_CONTROL, HeaderValue};
+use axum::http::request::Parts;
+use axum::response::Response;
+
+use herald_api::wire::{
+    DatacenterRequest, Map, NodeRequest, QueryOptions, QuerySource, ServiceRequest,
+};
+use herald_api::{Answer, HealthFilter, Lookup, Read, ReadMeta, RowIter};
+use herald_base::metrics::GaugeGuard;
+use herald_types::{CachePolicy, Consistency, Index, RequestContext};
+
+use super::app::Shared;
+use super::error::ApiError;
+use super::extract::{Tail, Token};
+use super::json::{self, Json};
+use super::query::Query;
+use super::reply;
+use crate::extract::Context;
+
+/// The name for the asked agent's own node in `?near=`.
+const OWN_NODE: &str = "_agent";
+
+/// A GET of the replicated state.
+pub(crate) struct Get {
+    pub(crate) app: Shared,
+    pub(crate) context: RequestContext,
+    pub(crate) query: Query,
+    pub(crate) tail: String,
+    cache_control: Option<HeaderValue>,
+}
+
+impl FromRequestParts<Shared> for Get {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, app: &Shared) -> Result<Self, ApiError> {
+        Ok(Self {
+            context: Context::from_request_parts(parts, app).await?.0,
+            query: Query::from_request_parts(parts, app).await?,
+            tail: Tail::from_request_parts(parts, app).await?.0,
+            app: app.clone(),
+            cache_control: parts.headers.get(CACHE_CONTROL).cloned(),
+        })
+    }
+}
+
+impl Get {
+    /// Takes `?cached`, which lets the agent answer from memory without a leader or any server.
+    pub(crate) fn cacheable(mut self) -> Result<Self, ApiError> {
+        if !self.query.has("cached") {
+            return Ok(self);
+        }
+        if self.context.consistency == Consistency::Consistent {
+            return Err(ApiError::bad_request(
+                "Cannot specify ?cached with ?consistent, conflicting semantics.",
+            ));
+        }
+        let header = self
+            .cache_control
+            .as_ref()
+            .map_or(Ok(""), HeaderValue::to_str);
+        let policy = header.ok().and_then(cache_policy);
+        let policy =
+            policy.ok_or_else(|| ApiError::bad_request("Invalid Cache-Control header."))?;
+        (self.context.cache, self.context.consistency) = (Some(policy), Consistency::Stale);
+        Ok(self)
+    }
+
+    /// Gives the consistency that the response names. As in Consul, `?cached` does not change it.
+    pub(crate) fn named_consistency(&self) -> Consistency {
+        match self.context.cache {
+            Some(_) if !self.query.has("stale") => Consistency::Default,
+            _ => self.context.consistency,
+        }
+    }
+
+    /// Gives the rest of the path, which must name `what`.
+    pub(crate) fn tail(&self, what: &str) -> Result<&str, ApiError> {
+        if self.tail.is_empty() {
+            return Err(ApiError::bad_request(format!("Missing {what}")));
+        }
+        Ok(&self.tail)
+    }
+
+    /// Makes a request about the whole datacenter.
+    pub(crate) fn datacenter(&self) -> Result<DatacenterRequest<'_>, ApiError> {
+        let all = self.selectors()?;
+        Ok(DatacenterRequest {
+            node_meta: all.node_meta,
+            source: all.source,
+            options: all.options,
+            ..DatacenterRequest::default()
+        })
+    }
+
+    /// Makes a request about the node in the path.
+    pub(crate) fn node(&self) -> Result<NodeRequest<'_>, ApiError> {
+        Ok(NodeRequest {
+            options: self.selectors()?.options,
+            node: self.tail("node name")?.into(),
+            ..NodeRequest::default()
+        })
+    }
+
+    /// Makes a request about the service in the path.
+    pub(crate) fn service(&self) -> Result<ServiceRequest<'_>, ApiError> {
+        Ok(ServiceRequest {
+            service_name: self.tail("service name")?.into(),
+            ..self.selectors()?
+        })
+    }
+
+    /// Answers with the rows of a read.
+    pub(crate) fn answer<'a, M: Read>(
+        &'a self,
+        request: &M::Request<'_>,
+    ) -> impl Future<Output = Result<Response, ApiError>> + use<'a, M> {
+        self.answer_with::<M>(request, |mut rows| {
+            if M::LIST {
+                json::list(rows)
+            } else {
+                json::to_vec(&rows.next())
+            }
+        })
+    }
+
+    /// Answers with the JSON that `encoder` makes of the rows.
+    pub(crate) fn answer_with<'a, M: Read>(
+        &'a self,
+        request: &M::Request<'_>,
+        encoder: fn(RowIter<'_, M>) -> serde_json::Result<Vec<u8>>,
+    ) -> impl Future<Output = Result<Response, ApiError>> + use<'a, M> {
+        let read = self.read::<M>(request);
+        async move {
+            let respond = move |rows: RowIter<'_, M>| encoder(rows).map(json::body_response);
+            self.respond(read.await?, respond).await
+        }
+    }
+
+    /// Carries a read out. A long poll ends when the agent stops.
+    pub(crate) fn read<'a, M: Read>(
+        &'a self,
+        request: &M::Request<'_>,
+    ) -> impl Future<Output = Result<Answer<M>, ApiError>> + use<'a, M> {
+        let (app, context) = (&self.app, &self.context);
+        let read = app.api.read::<M>(context, request);
+        async move {
+            let waits = context.index.is_some_and(|index| index > Index::ZERO);
+            let _blocked = waits.then(|| GaugeGuard::new(&app.counts.blocked));
+            let Some(answer) = app.stopping.run_until_cancelled(read).await else {
+                return Err(ApiError::internal("agent is stopping")
+                    .retry()
+                    .close()
+                    .indexed());
+            };
+            let mut answer = answer.map_err(ApiError::of_read)?;
+            answer.translates = app.api.translates() && app.api.is_foreign(context);
+            Ok(answer)
+        }
+    }
+
+    /// Adds the headers of a read to the response that `encoder` makes of its rows.
+    pub(crate) async fn respond<M: Read>(
+        &self,
+        answer: Answer<M>,
+        encoder: impl FnOnce(RowIter<'_, M>) -> serde_json::Result<Response> + Send + 'static,
+    ) -> Result<Response, ApiError> {
+        let meta = answer.meta;
+        let response = answer.encode(&self.app.turns, encoder).await;
+        Ok(self.marked(response.map_err(ApiError::of_read)??, meta))
+    }
+
+    /// Adds the headers of a read.
+    pub(crate) fn marked(&self, mut response: Response, meta: ReadMeta) -> Response {
+        reply::mark(response.headers_mut(), meta, self.named_consistency());
+        if self.app.api.translates() {
+            reply::mark_translating(response.headers_mut());
+        }
+        if self.context.cache.is_some() {
+            // A server's own state is a cache that has everything.
+            let api = &self.app.api;
+            let is_own_state = api.known_servers().is_none() && !api.is_foreign(&self.context);
+            let age = meta.cache_age.or(is_own_state.then_some(meta.last_contact));
+            reply::mark_cached(response.headers_mut(), age);
+        }
+        response
+    }
+
+    /// Makes a request about instances, without the name of a service.
+    pub(crate) fn selectors(&self) -> Result<ServiceRequest<'_>, ApiError> {
+        let datacenter = self
+            .context
+            .datacenter
+            .as_ref()
+            .unwrap_or(self.app.api.datacenter());
+        selectors(
+            &self.query,
+            self.app.local.node_name().as_str(),
+            datacenter.as_str(),
+        )
+    }
+}
+
+/// Serves a lookup at a server of this datacenter. Its answer has no index.
+pub(crate) async fn look_up<M: Lookup>(
+    State(app): State<Shared>,
+    Token(token): Token,
+) -> Result<Json<M::Reply>, ApiError> {
+    let context = RequestContext {
+        token,
+        ..RequestContext::default()
+    };
+    Ok(Json(app.api.look_up::<M>(&context).await?))
+}
+
+/// Reads a `Cache-Control` header; `None` if an age is no number. Unknown directives are ignored.
+fn cache_policy(header: &str) -> Option<CachePolicy> {
+    let seconds = |text: &str| {
+        let seconds = text.parse::<i64>().ok()?.try_into().unwrap_or(0);
+        Some(Duration::from_secs(seconds))
+    };
+    let mut policy = CachePolicy::default();
+    for directive in header.to_ascii_lowercase().split(',').map(str::trim) {
+        match directive.split_once('=') {
+            Some(("max-age", age)) => policy.max_age = Some(seconds(age)?),
+            Some(("stale-if-error", age)) => policy.stale_if_error = seconds(age)?,
+            None if directive == "must-revalidate" => policy.max_age = Some(Duration::ZERO),
+            _ => {}
+        }
+    }
+    Some(policy)
+}
+
+/// Reads `tag`, `node-meta`, `passing`, `filter` and `near`.
+fn selectors<'a>(
+    query: &'a Query,
+    own_node: &'a str,
+    datacenter: &'a str,
+) -> Result<ServiceRequest<'a>, ApiError> {
+    let tags: Vec<_> = query
+        .all("tag")
+        .filter(|tag| !tag.is_empty())
+        .map(Into::into)
+        .collect();
+    let pairs = query
+        .all("node-meta")
+        .map(|text| text.split_once(':').unwrap_or((text, "")));
+    let near = query.get("near").unwrap_or_default();
+    let passing = query.switch("passing")?;
+    let health = if passing {
+        HealthFilter::Passing
+    } else {
+        HealthFilter::All
+    };
+    Ok(ServiceRequest {
+        tag_filter: !tags.is_empty(),
+        service_tags: Some(tags),
+        node_meta: Some(Map(pairs
+            .map(|(key, value)| (key.into(), value.into()))
+            .collect())),
+        source: QuerySource {
+            datacenter: datacenter.into(),
+            node: if near == OWN_NODE { own_node } else { near }.into(),
+            ..QuerySource::default()
+        },
+        health_filter: health as i64,
+        // Only `?passing` leaves out the instances of doubted nodes.
+        doubted: !passing,
+        options: QueryOptions {
+            filter: query.get("filter").unwrap_or_default().into(),
+            ..QueryOptions::default()
+        },
+        ..ServiceRequest::default()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use herald_api::methods::catalog::ServiceNodes;
+
+    fn request(text: &str) -> Result<ServiceRequest<'static>, ApiError> {
+        selectors(Box::leak(Box::new(Query::parse(text)?)), "own", "dc1")
+    }
+
+    #[test]
+    fn repeated_conditions_are_kept() {
+        let request = request("tag=a&tag=b&node-meta=rack:1:2&node-meta=ssd&near=x").unwrap();
+        assert_eq!(request.service_tags.unwrap(), ["a", "b"]);
+        let pairs = [("rack", "1:2"), ("ssd", "")].map(|(key, value)| (key.into(), value.into()));
+        assert_eq!(request.node_meta.unwrap().0, pairs);
+    }
+
+    #[test]
+    fn near_may_name_the_own_node() {
+        assert_eq!(request("near=x").unwrap().source.node, "x");
+        assert_eq!(request("near=_agent").unwrap().source.node, "own");
+    }
+
+    #[test]
+    fn a_filter_is_carried_out_or_refused() {
+        let validate = |text| {
+            ServiceNodes::new(&ServiceRequest {
+                service_name: "web".into(),
+                ..request(text).unwrap()
+            })
+        };
+        assert!(validate("filter=").is_ok() && validate("filter=Node%20==%20a").is_ok());
+        assert_eq!(
+            request("filter=Node%20==%20a").unwrap().options.filter,
+            "Node == a"
+        );
+        let error = ApiError::of_read(validate("filter=%20").unwrap_err());
+        assert_eq!(error.status().as_u16(), 400);
+    }
+
+    #[test]
+    fn passing_is_a_switch() {
+        let health = |text| HealthFilter::numbered(request(text).unwrap().health_filter);
+        assert_eq!(health("passing"), HealthFilter::Passing);
+        assert_eq!(health("passing=0"), HealthFilter::All);
+        assert_eq!(
+            request("passing=x").unwrap_err().text(),
+            "Invalid value for ?passing"
+        );
+    }
+}

@@ -1,0 +1,256 @@
+//! Generates `docs/openapi.json` and the tables of `docs/http.md`.
+//!
+//! The router lists the operations, and the comment on each handler describes it (`operation`). The
+//! schemas come from the records and from the readers of bodies (`schemas`).
+
+mod operation;
+mod schemas;
+
+use std::collections::BTreeSet;
+
+use itertools::Itertools as _;
+use serde_json::{Value as Json, json};
+
+use herald_api::wire::schema::Named;
+use herald_base::document::page::{assert_file, assert_parts, table};
+use herald_types::duration;
+
+use self::operation::Operation;
+use super::Config;
+use super::routes::Routes;
+use crate::endpoints::GROUPS;
+
+/// The query parameters that several operations share.
+const PARAMETERS: &str = "\
+cached: Lets the agent answer from its cache, also while no server can be reached. Adds the headers `X-Cache` and `Age`.
+consistent: Makes the leader confirm with a quorum that it still leads.
+dc: Datacenter to ask; the agent's own by default.
+filter: Expression that selects the rows.
+index: Makes a long poll, which waits for a change after this `X-Consul-Index`.
+max_stale: A duration; it has the effect of `stale`.
+near: Sorts by round-trip time from this node; `_agent` is the agent's own.
+node-meta: Keeps the nodes that have this `key:value`; may be repeated.
+pretty: Indents the JSON.
+relay-factor: Number of other members, 0 to 5, through which each member also sends its answer.
+stale: Lets any server answer from its own state, also without a leader.
+tag: Keeps the instances that have this tag; may be repeated.
+wait: Longest time that a long poll waits, such as `30s`.
+wan: `1` selects the WAN pool instead of the LAN pool.";
+
+/// The parameters of every read of the replicated state.
+const READ_PARAMETERS: [&str; 6] = ["dc", "index", "wait", "stale", "max_stale", "consistent"];
+
+/// The headers of every such read.
+const READ_HEADERS: &str = "\
+X-Consul-Index: Index of the state that the answer shows; the next long poll passes it as `index`.
+X-Consul-KnownLeader: Whether the server that answered knows a leader.
+X-Consul-LastContact: Milliseconds since that server heard from the leader.
+X-Consul-Effective-Consistency: `leader`, `consistent` or `stale`. Reads of coordinates, keys and sessions lack it.";
+
+/// The errors of every such read.
+const READ_ERRORS: &str = "\
+400: a parameter is invalid, or the datacenter cannot be reached.
+500: there is no leader, no server answers, or the agent stops.
+503: too many large answers are being made.";
+
+#[test]
+fn every_route_is_described_and_nothing_else() {
+    let routes = GROUPS
+        .iter()
+        .flat_map(|(add, _)| add(Routes::default()).listed);
+    let mut served = BTreeSet::new();
+    // A path with a variable part is routed twice: also without that part.
+    for (path, allowed) in routes.filter(|(path, _)| !path.ends_with('/')) {
+        let methods = allowed.split(',').filter(|method| *method != "OPTIONS");
+        let path = path.replace("{*", "{");
+        served.extend(methods.map(|method| format!("{method} {path}")));
+    }
+    let described = Operation::all().into_iter().map(|it| {
+        let tail = it.variable.map_or("", |_| "{tail}");
+        format!("{} {}{tail}{}", it.method, it.prefix, it.suffix)
+    });
+    let described: BTreeSet<_> = described.collect();
+    let odd = served.symmetric_difference(&described).collect_vec();
+    assert!(odd.is_empty(), "only routed or only described: {odd:?}");
+}
+
+#[test]
+fn the_openapi_reference_is_current() {
+    let named = schemas::named();
+    let mut paths = json!({});
+    for operation in Operation::all() {
+        paths[operation.path()][operation.method.to_lowercase()] = describe(&operation, &named);
+    }
+    let parameters = pairs(PARAMETERS).map(|(name, meaning)| (name, parameter(name, meaning)));
+    let headers = pairs(READ_HEADERS).map(|(name, meaning)| (name, header(meaning)));
+    let document = json!({
+        "openapi": "3.1.0",
+        "info": {
+            "title": "herald",
+            "version": env!("CARGO_PKG_VERSION"),
+            "description": "Generated from the sources. http.md explains the conventions.",
+        },
+        "servers": [{"url": format!("http://{}", Config::default().listen[0])}],
+        "paths": paths,
+        "components": {
+            "headers": headers.collect::<Json>(),
+            "parameters": parameters.collect::<Json>(),
+            "schemas": named,
+        },
+    });
+    assert_file("openapi.json", &format!("{document:#}\n"));
+}
+
+#[test]
+fn the_http_reference_is_current() {
+    let rows = |text| pairs(text).map(|(name, meaning)| [format!("`{name}`"), meaning.into()]);
+    let operations = Operation::all().into_iter().map(|it| {
+        let path = format!("`{}`", it.path());
+        [it.method, path, it.summary]
+    });
+    let parts = [
+        (
+            "operations",
+            table(["method", "path", "summary"], operations),
+        ),
+        (
+            "parameters",
+            table(["parameter", "meaning"], rows(PARAMETERS)),
+        ),
+        ("headers", table(["header", "meaning"], rows(READ_HEADERS))),
+        ("limits", limits(&Config::default())),
+    ];
+    assert_parts("http.md", &parts);
+}
+
+fn limits(config: &Config) -> String {
+    let (count, time) = (|count: usize| count.to_string(), duration::format);
+    let rows = [
+        ("octets of a body", count(config.body_octets_max), 413),
+        (
+            "octets of all bodies in memory",
+            count(config.bodies_octets_max),
+            503,
+        ),
+        (
+            "bytes of unread responses; one address may have half",
+            count(config.max_response_bytes),
+            503,
+        ),
+        ("octets of a header", count(config.header_octets_max), 431),
+        ("fields of a header", count(config.header_fields_max), 431),
+        (
+            "time for a header to arrive",
+            time(config.header_deadline),
+            408,
+        ),
+        ("time for a body to arrive", time(config.body_deadline), 408),
+        (
+            "connections of one address",
+            count(config.client_connections_max.remote),
+            429,
+        ),
+        (
+            "connections of a loopback address",
+            count(config.client_connections_max.loopback),
+            429,
+        ),
+        ("connections in all", count(config.connections_max), 503),
+    ];
+    let rows = rows.map(|(what, limit, status)| [what.into(), limit, status.to_string()]);
+    table(["what", "limit", "status beyond it"], rows)
+}
+
+fn describe(operation: &Operation, named: &Named) -> Json {
+    let path = operation.path().replace(['{', '}'], "");
+    let words = path.split('/').skip(2).collect_vec();
+    let mut described = json!({
+        "operationId": format!("{}-{}", operation.method.to_lowercase(), words.join("-")),
+        "tags": [words[0]],
+        "summary": operation.summary,
+        "parameters": parameters(operation),
+        "responses": responses(operation, named),
+    });
+    if !operation.details.is_empty() {
+        described["description"] = operation.details.join("\n\n").into();
+    }
+    if let Some(kind) = &operation.body {
+        let content = schemas::content(kind, named);
+        described["requestBody"] = json!({"content": content, "required": kind != "octets"});
+    }
+    described
+}
+
+fn parameters(operation: &Operation) -> Vec<Json> {
+    let variable = operation.variable.iter().map(
+        |name| json!({"name": name, "in": "path", "required": true, "schema": {"type": "string"}}),
+    );
+    let own = items(operation).filter(|(name, _)| !is_header(name));
+    let of_reads = READ_PARAMETERS
+        .into_iter()
+        .filter(|_| operation.reads_state);
+    let shared = operation.shared.iter().map(String::as_str).chain(of_reads);
+    let is_json = operation.answer.as_ref().is_some_and(|kind| kind != "text");
+    let shared = shared.chain(is_json.then_some("pretty")).map(|name| {
+        let is_known = pairs(PARAMETERS).any(|(known, _)| known == name);
+        assert!(is_known, "{name} is not among the shared parameters");
+        json!({"$ref": format!("#/components/parameters/{name}")})
+    });
+    let own = own.map(|(name, meaning)| parameter(name, meaning));
+    variable.chain(own).chain(shared).collect()
+}
+
+fn responses(operation: &Operation, named: &Named) -> Json {
+    let mut responses = json!({
+        "200": {"description": "Success."},
+        "default": {"description": "An error.", "content": schemas::content("text", named)},
+    });
+    if let Some(kind) = &operation.answer {
+        responses["200"]["content"] = schemas::content(kind, named);
+    }
+    for (name, meaning) in items(operation).filter(|(name, _)| is_header(name)) {
+        responses["200"]["headers"][name.trim_matches('`')] = header(meaning);
+    }
+    if operation.reads_state {
+        for (name, _) in pairs(READ_HEADERS) {
+            responses["200"]["headers"][name]["$ref"] =
+                format!("#/components/headers/{name}").into();
+        }
+        for (status, reason) in pairs(READ_ERRORS) {
+            responses[status]["description"] = reason.into();
+        }
+    }
+    for (status, reason) in &operation.errors {
+        responses[status]["description"] = reason.as_str().into();
+    }
+    responses
+}
+
+/// Describes a query parameter, whose name may be followed by `(required)`.
+fn parameter(label: &str, meaning: &str) -> Json {
+    let name = label.trim_end_matches(" (required)");
+    json!({
+        "name": name.trim_matches('`'),
+        "in": "query",
+        "description": meaning,
+        "required": name != label,
+        "schema": {"type": "string"},
+    })
+}
+
+fn header(meaning: &str) -> Json {
+    json!({"description": meaning, "schema": {"type": "string"}})
+}
+
+fn is_header(label: &str) -> bool {
+    label.starts_with("`X-")
+}
+
+fn items(operation: &Operation) -> impl Iterator<Item = (&str, &str)> {
+    operation.items.iter().flat_map(|item| pairs(item))
+}
+
+/// Splits each line into a name and its meaning.
+fn pairs(text: &str) -> impl Iterator<Item = (&str, &str)> {
+    text.lines().map(|line| line.split_once(": ").unwrap())
+}

@@ -1,0 +1,123 @@
+//! Reads the description of an operation from the comment on its handler.
+//!
+//! ```text
+//! `GET /v1/things/:name?filter&wan`: Lists the things of a name.
+//!
+//! Further sentences.
+//!
+//! - `colour` (required): A query parameter of this operation alone.
+//! - `X-Consul-Colour`: A header of its answer.
+//!
+//! Body: `ThingBody`.
+//! Answer: list of `Thing`.
+//!
+//! # Errors
+//! 400: the colour is unknown. 404: there is no such thing.
+//! ```
+//!
+//! Only the first sentence is required. The parameters behind its `?` are those that operations share.
+
+use itertools::Itertools as _;
+
+use herald_base::document::page::sources;
+
+/// One method at one path.
+#[derive(Default)]
+pub(super) struct Operation {
+    pub(super) method: String,
+    /// The path up to its variable part.
+    pub(super) prefix: String,
+    pub(super) variable: Option<String>,
+    /// The path behind that part.
+    pub(super) suffix: String,
+    /// Names of shared query parameters.
+    pub(super) shared: Vec<String>,
+    pub(super) summary: String,
+    pub(super) details: Vec<String>,
+    /// Own query parameters and headers, each as in the comment.
+    pub(super) items: Vec<String>,
+    pub(super) body: Option<String>,
+    pub(super) answer: Option<String>,
+    /// Statuses with their reasons.
+    pub(super) errors: Vec<(String, String)>,
+    /// Whether the handler takes a `Get`, and so reads the replicated state.
+    pub(super) reads_state: bool,
+}
+
+impl Operation {
+    /// Finds the operations of the API in the sources, in the order of their paths.
+    pub(super) fn all() -> Vec<Self> {
+        let code = ["", "endpoints", "endpoints/agent"]
+            .map(|folder| sources(&format!("crates/http/src/{folder}")).concat())
+            .concat();
+        let mut lines = code.lines().map(str::trim).peekable();
+        let mut all = Vec::new();
+        while lines.peek().is_some() {
+            let comment = lines.peeking_take_while(|line| line.starts_with("//"));
+            let comment = comment
+                .map(|line| line.trim_start_matches('/').trim())
+                .join("\n");
+            let signature = lines.next().unwrap_or_default();
+            all.extend(Self::parse(&comment, signature));
+        }
+        all.sort_by_key(|it| (it.path(), it.method.clone()));
+        all
+    }
+
+    /// Gives the path with its variable in braces.
+    pub(super) fn path(&self) -> String {
+        let variable = self.variable.as_ref().map(|name| format!("{{{name}}}"));
+        self.prefix.clone() + &variable.unwrap_or_default() + &self.suffix
+    }
+
+    fn parse(comment: &str, signature: &str) -> Option<Self> {
+        let (head, text) = comment.strip_prefix('`')?.split_once("`:")?;
+        let (method, target) = head.split_once(' ').filter(|it| it.1.starts_with("/v1"))?;
+        let mut names = target.split(['?', '&']).map(str::to_owned);
+        let path = names.next()?;
+        let variable = path.split_once(':').map_or("", |(_, rest)| rest);
+        let (variable, suffix) = variable.split_at(variable.find('/').unwrap_or(variable.len()));
+        let (text, errors) = text.split_once("# Errors").unwrap_or((text, ""));
+        let mut operation = Self {
+            method: method.to_owned(),
+            prefix: path.split(':').next()?.to_owned(),
+            variable: (!variable.is_empty()).then(|| variable.to_owned()),
+            suffix: suffix.to_owned(),
+            shared: names.collect(),
+            errors: statuses(errors),
+            reads_state: signature.contains("get: Get"),
+            ..Self::default()
+        };
+        // Each item becomes a paragraph of its own.
+        let starts = ["\n- ", "\nBody: ", "\nAnswer: "].iter();
+        let text = starts.fold(text.to_owned(), |text, it| {
+            text.replace(it, &format!("\n{it}"))
+        });
+        let paragraphs = text.split("\n\n").map(|it| it.split_whitespace().join(" "));
+        let mut paragraphs = paragraphs.filter(|it| !it.is_empty());
+        operation.summary = paragraphs.next()?;
+        for paragraph in paragraphs {
+            let kind = |text: &str| Some(text.replace(['`', '.'], ""));
+            match paragraph.split_once(' ') {
+                Some(("-", item)) => operation.items.push(item.to_owned()),
+                Some(("Body:", body)) => operation.body = kind(body),
+                Some(("Answer:", answer)) => operation.answer = kind(answer),
+                _ => operation.details.push(paragraph),
+            }
+        }
+        Some(operation)
+    }
+}
+
+/// Splits `400: one reason. 404: another.` by status.
+fn statuses(text: &str) -> Vec<(String, String)> {
+    let is_status = |word: &str| {
+        word.strip_suffix(':')
+            .is_some_and(|it| it.parse::<u16>().is_ok())
+    };
+    let words = text.split_whitespace().collect_vec();
+    let errors = words.chunk_by(|_, next| !is_status(next));
+    errors
+        .map(|words| (words[0].replace(':', ""), words[1..].join(" ")))
+        .collect()
+}

@@ -1,0 +1,109 @@
+//! Gives the schemas that `Body:` and `Answer:` name in the comments of handlers.
+
+use serde_json::{Value as Json, json};
+
+use herald_api::methods::console;
+use herald_api::methods::coordinate::{CoordinateUpdate, DatacenterRecord};
+use herald_api::methods::query::PreparedQuery;
+use herald_api::methods::session::SessionRecord;
+use herald_api::methods::txn::TxnReply;
+use herald_api::wire::schema::{Named, Schema as _, list, map, optional, reference};
+use herald_api::wire::{self, DeregisterRequest, RegisterRequest};
+use herald_base::document::shape::Shape;
+use herald_base::document::{self, Dialect};
+
+use crate::endpoints::agent::body::{CheckBody, ServiceBody, UpdateBody};
+use crate::endpoints::keyring::KeyBody;
+use crate::endpoints::prometheus::TargetGroup;
+use crate::endpoints::session::SessionBody;
+use crate::endpoints::txn::TxnBody;
+use crate::extract::ApiBody;
+
+/// Describes the request bodies, the rows of answers, and the records within those.
+pub(super) fn named() -> Named {
+    let mut named = Named::from([
+        ("CheckBody", body::<CheckBody>()),
+        ("CoordinateUpdate", body::<CoordinateUpdate<'_>>()),
+        ("DeregisterRequest", body::<DeregisterRequest<'_>>()),
+        ("KeyBody", body::<KeyBody>()),
+        ("PreparedQueryBody", body::<PreparedQuery<'_>>()),
+        ("RegisterRequest", body::<RegisterRequest<'_>>()),
+        ("ServiceBody", body::<ServiceBody>()),
+        ("SessionBody", body::<SessionBody>()),
+        (
+            "TxnOperationBody",
+            body::<TxnBody>()["properties"]["Ops"]["items"].clone(),
+        ),
+        ("UpdateBody", body::<UpdateBody>()),
+    ]);
+    wire::AgentService::schema(&mut named);
+    wire::CheckServiceNode::schema(&mut named);
+    wire::NodeServiceList::schema(&mut named);
+    wire::NodeServices::schema(&mut named);
+    wire::NodeInfo::schema(&mut named);
+    console::CatalogSummary::schema(&mut named);
+    console::LockHolder::schema(&mut named);
+    console::NodeHealth::schema(&mut named);
+    console::Overview::schema(&mut named);
+    console::ServiceSummary::schema(&mut named);
+    PreparedQuery::schema(&mut named);
+    wire::ServiceNode::schema(&mut named);
+    DatacenterRecord::schema(&mut named);
+    SessionRecord::schema(&mut named);
+    TargetGroup::schema(&mut named);
+    TxnReply::schema(&mut named);
+    named
+}
+
+/// Describes a body by its media type, from words such as `list of Node`.
+pub(super) fn content(kind: &str, named: &Named) -> Json {
+    match kind {
+        "text" => json!({"text/plain": {"schema": {"type": "string"}}}),
+        "octets" => json!({"application/octet-stream": {}}),
+        _ => json!({"application/json": {"schema": schema(kind, named)}}),
+    }
+}
+
+fn schema(kind: &str, named: &Named) -> Json {
+    let inner = |rest: &str| schema(rest.trim_start_matches("of "), named);
+    match kind.split_once(' ').unwrap_or((kind, "")) {
+        ("list", rest) => list(&inner(rest)),
+        ("map", rest) => map(&inner(rest)),
+        ("optional", rest) => optional(&inner(rest)),
+        ("object", _) => json!({"type": "object", "description": "Its fields are not described."}),
+        ("string" | "boolean", _) => json!({"type": kind}),
+        _ if named.contains_key(kind) => reference(kind),
+        _ => panic!("{kind} is not among the named schemas"),
+    }
+}
+
+fn body<T: ApiBody>() -> Json {
+    let mut schema = of_shape(&Shape::of(|it| document::read(it, T::DIALECT, T::READER)));
+    schema["description"] = json!(match T::DIALECT {
+        Dialect::StrictBody => "Names match in any case. An unknown field is refused.",
+        _ => "Names match in any case. An unknown field is skipped.",
+    });
+    schema
+}
+
+fn of_shape(shape: &Shape) -> Json {
+    match shape {
+        Shape::Any | Shape::Unsupported => json!({}),
+        Shape::List(item) => list(&of_shape(item)),
+        Shape::Map(value) => map(&of_shape(value)),
+        Shape::Object(fields) => {
+            let fields = fields.iter().map(|(name, shape)| (*name, of_shape(shape)));
+            json!({"type": "object", "properties": fields.collect::<Json>()})
+        }
+        Shape::Scalar(kind) => match kind.as_str() {
+            "a string" => json!({"type": "string"}),
+            "a number" => json!({"type": "number"}),
+            "true or false" => json!({"type": "boolean"}),
+            _ if kind.starts_with("an integer") => json!({"type": "integer", "description": kind}),
+            _ if kind.starts_with("a duration") => {
+                json!({"type": ["string", "integer"], "description": kind})
+            }
+            _ => panic!("{kind} has no schema"),
+        },
+    }
+}

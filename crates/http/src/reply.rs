@@ -1,0 +1,75 @@
+//! Answers of reads of shared state: the headers that blocking queries hang on.
+
+use std::time::Duration;
+
+use axum::http::HeaderMap;
+use axum::http::header::{AGE, HeaderName, HeaderValue};
+use axum::response::Response;
+
+use herald_api::ReadMeta;
+use herald_types::{Consistency, Index};
+
+const INDEX: HeaderName = HeaderName::from_static("x-consul-index");
+const KNOWN_LEADER: HeaderName = HeaderName::from_static("x-consul-knownleader");
+const LAST_CONTACT: HeaderName = HeaderName::from_static("x-consul-lastcontact");
+const CONSISTENCY: HeaderName = HeaderName::from_static("x-consul-effective-consistency");
+const CACHE: HeaderName = HeaderName::from_static("x-cache");
+const TRANSLATE: HeaderName = HeaderName::from_static("x-consul-translate-addresses");
+
+/// Says that rows of other datacenters have their WAN addresses.
+pub(crate) fn mark_translating(headers: &mut HeaderMap) {
+    headers.insert(TRANSLATE, HeaderValue::from_static("true"));
+}
+
+/// Says whether an answer to `?cached` was in the cache, which it was if it has an `age`.
+pub(crate) fn mark_cached(headers: &mut HeaderMap, age: Option<Duration>) {
+    headers.insert(
+        CACHE,
+        HeaderValue::from_static(age.map_or("MISS", |_| "HIT")),
+    );
+    headers.extend(age.map(|age| (AGE, HeaderValue::from(age.as_secs()))));
+}
+
+/// Takes out how consistent the answer is, which reads of some groups do not say.
+pub(crate) fn without_consistency(mut response: Response) -> Response {
+    response.headers_mut().remove(CONSISTENCY);
+    response
+}
+
+/// Adds the headers of a read: what it saw, and how fresh that was.
+pub(crate) fn mark(headers: &mut HeaderMap, meta: ReadMeta, consistency: Consistency) {
+    put(headers, meta.index, meta.known_leader, meta.last_contact);
+    headers.insert(CONSISTENCY, HeaderValue::from_static(level(consistency)));
+}
+
+/// Names a consistency as answers do.
+pub(crate) fn level(consistency: Consistency) -> &'static str {
+    match consistency {
+        Consistency::Default => "leader",
+        Consistency::Consistent => "consistent",
+        Consistency::Stale => "stale",
+    }
+}
+
+/// Adds the index alone, for answers that come from this agent's own memory.
+pub(crate) fn mark_index(headers: &mut HeaderMap, index: Index) {
+    headers.insert(INDEX, HeaderValue::from(index.0));
+}
+
+/// Says how fresh an answer is that has no index.
+pub(crate) fn mark_freshness(headers: &mut HeaderMap, known_leader: bool, last_contact: Duration) {
+    let known = HeaderValue::from_static(if known_leader { "true" } else { "false" });
+    let contact = u64::try_from(last_contact.as_millis()).unwrap_or(u64::MAX);
+    headers.insert(KNOWN_LEADER, known);
+    headers.insert(LAST_CONTACT, HeaderValue::from(contact));
+}
+
+/// Adds the headers of a read that failed.
+pub(crate) fn mark_failed_read(headers: &mut HeaderMap) {
+    put(headers, Index(1), false, Duration::ZERO);
+}
+
+fn put(headers: &mut HeaderMap, index: Index, known_leader: bool, last_contact: Duration) {
+    mark_index(headers, index);
+    mark_freshness(headers, known_leader, last_contact);
+}

@@ -1,0 +1,174 @@
+//! Figures of the HTTP part.
+
+use axum::http::{Method, Uri};
+use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::histogram::Histogram;
+use tokio::time::Instant;
+
+use herald_base::clock;
+use herald_base::metrics::figures;
+
+/// Upper bounds of the buckets for the time of a request, in seconds.
+const SECONDS: [f64; 12] = [
+    0.000_1, 0.000_25, 0.001, 0.002_5, 0.01, 0.025, 0.1, 0.25, 1.0, 2.5, 10.0, 60.0,
+];
+
+/// Which bound a client met.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+pub(crate) enum Limit {
+    /// Longest body: 413.
+    Body,
+    /// Time for a body to arrive: 408.
+    BodyTime,
+    /// Memory of all bodies together: 503.
+    BodyMemory,
+    /// Memory of all unread responses together: 503.
+    ResponseMemory,
+    /// Longest or most header fields: 431.
+    Header,
+    /// Time for a header to arrive: 408.
+    HeaderTime,
+    /// Time without a request: the connection is closed.
+    IdleTime,
+    /// Time in which a client takes nothing of its answer: the connection is closed.
+    WriteTime,
+    /// Connections in all: 503.
+    Connections,
+    /// Connections of one client address: 429.
+    ClientConnections,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct RequestLabels {
+    group: &'static str,
+    method: &'static str,
+    status: u16,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct TimeLabels {
+    group: &'static str,
+    waits: Waits,
+}
+
+/// Whether a request may wait for a change, so that its time says nothing about speed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
+enum Waits {
+    Yes,
+    No,
+}
+
+/// What is counted of a request, taken before it is served.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Request {
+    group: &'static str,
+    method: &'static str,
+    waits: Waits,
+    since: Instant,
+}
+
+impl Request {
+    /// A request that begins now.
+    pub(crate) fn begin(method: &Method, uri: &Uri) -> Self {
+        Self {
+            group: group(uri.path()),
+            method: method_label(method),
+            waits: if may_wait(uri.query().unwrap_or_default()) {
+                Waits::Yes
+            } else {
+                Waits::No
+            },
+            since: clock::now(),
+        }
+    }
+}
+
+figures! {
+    /// Counts the requests of all connections.
+    pub(crate) struct Counts {
+        requests: Family<RequestLabels, Counter> = "http_requests",
+            "Requests answered, by API group, method and status";
+        times: Family<TimeLabels, Histogram> = "http_request_seconds",
+            "Time from a request's header to its answer; those that name an index or a hash \
+             may wait for a change",
+            Family::new_with_constructor(histogram as fn() -> Histogram);
+        limits: Counter[limit] = "http_limits",
+            "Requests and connections refused or cut off, by the limit they met";
+        accepted: Counter = "http_connections_accepted", "Connections accepted";
+        pub(crate) open: Gauge = "http_connections", "Connections open";
+        pub(crate) blocked: Gauge = "http_blocked_reads", "Reads waiting for a change";
+    }
+}
+
+impl Counts {
+    /// Counts an answer and the time that it took.
+    pub(crate) fn answered(&self, request: Request, status: u16) {
+        let (group, waits) = (request.group, request.waits);
+        let labels = RequestLabels {
+            group,
+            method: request.method,
+            status,
+        };
+        self.requests.get_or_create(&labels).inc();
+        let time = clock::now() - request.since;
+        let times = self.times.get_or_create(&TimeLabels { group, waits });
+        times.observe(time.as_secs_f64());
+    }
+
+    /// Counts a bound that was met.
+    pub(crate) fn limit_hit(&self, limit: Limit) {
+        self.limits.with([limit.into()]).inc();
+    }
+
+    /// Counts an accepted connection.
+    pub(crate) fn accepted(&self) {
+        self.accepted.inc();
+    }
+}
+
+fn histogram() -> Histogram {
+    Histogram::new(SECONDS)
+}
+
+/// The methods that exist; clients can invent others without end.
+fn method_label(method: &Method) -> &'static str {
+    match *method {
+        Method::GET => "GET",
+        Method::HEAD => "HEAD",
+        Method::PUT => "PUT",
+        Method::POST => "POST",
+        Method::DELETE => "DELETE",
+        Method::OPTIONS => "OPTIONS",
+        _ => "other",
+    }
+}
+
+fn may_wait(query: &str) -> bool {
+    let mut pairs = query.split('&');
+    pairs.any(|pair| pair.starts_with("index=") || pair.starts_with("hash="))
+}
+
+/// The API group that a path belongs to.
+fn group(path: &str) -> &'static str {
+    let (version, rest) = path
+        .strip_prefix('/')
+        .and_then(|path| path.split_once('/'))
+        .unwrap_or_default();
+    let name = rest.split('/').next().unwrap_or_default();
+    match (version, name) {
+        ("v1", "agent") => "agent",
+        ("v1", "catalog") => "catalog",
+        ("v1", "event") => "event",
+        ("v1", "health") => "health",
+        ("v1", "kv") => "kv",
+        ("v1", "session") => "session",
+        ("v1", "txn") => "txn",
+        ("v1", "operator") => "operator",
+        ("v1", "status") => "status",
+        ("v1", "internal") | ("ui", _) => "ui",
+        _ => "other",
+    }
+}

@@ -1,0 +1,295 @@
+//! Whose name a request was sent to, and whose web page sent it.
+//!
+//! A page that a browser has loaded from anywhere may have its own name resolve to 127.0.0.1 and
+//! then read and write as the user's own programs do (DNS rebinding). Its requests carry that name:
+//! over a loopback address only names that no stranger can hand out are served. A page may also
+//! send a write to any address without reading the answer; browsers say whose page it was.
+
+use std::net::IpAddr;
+
+use axum::http::header::{HOST, HeaderName, HeaderValue, ORIGIN};
+use axum::http::uri::Authority;
+use axum::http::{Method, Request, StatusCode, Uri, Version};
+
+use super::machine_names::MachineNames;
+use crate::error::ApiError;
+use crate::query::cut;
+
+/// How the site of a page stands to the one that it sends a request to (Fetch Metadata §2.3).
+const SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
+
+/// Domains that no public name server has: that of RFC 6761 §6.3, and those below which container
+/// runtimes name their host.
+const LOCAL_SUFFIXES: [&str; 6] = [
+    ".localhost",
+    ".containers.internal",
+    ".docker.internal",
+    ".k3d.internal",
+    ".lima.internal",
+    ".minikube.internal",
+];
+
+/// The names under which clients may speak to this agent.
+#[derive(Debug)]
+pub(crate) struct Hosts {
+    /// `http_config.allowed_hosts`, in lower case.
+    allowed: Vec<String>,
+    machine: MachineNames,
+}
+
+impl Hosts {
+    /// Those of this machine, and the `allowed` ones, in lower case.
+    pub(crate) fn new(allowed: Vec<String>) -> Self {
+        Self {
+            allowed,
+            machine: MachineNames::default(),
+        }
+    }
+
+    /// Checks the host that `request` names, and the page that sent it. `local` is the address that
+    /// it came to.
+    ///
+    /// # Errors
+    /// 400: no host where there must be one, several, or none that can be read (RFC 9112 §3.2). 403:
+    /// a name of others on a loopback address, or a write from a page of another site.
+    pub(crate) fn check<B>(&self, request: &Request<B>, local: IpAddr) -> Result<(), ApiError> {
+        let host = named_host(request)?;
+        if let Some(host) = host.as_ref().map(Authority::host)
+            && local.to_canonical().is_loopback()
+            && !self.is_own(host)
+        {
+            let text = format!(
+                "host {} is not served on a loopback address: use localhost, or add it to \
+                 http_config.allowed_hosts",
+                cut(host)
+            );
+            return Err(ApiError::new(StatusCode::FORBIDDEN, text));
+        }
+        self.validate_page(request, host.as_ref())
+    }
+
+    /// Whether no stranger can let `host` resolve to a loopback address.
+    fn is_own(&self, host: &str) -> bool {
+        let bare = host.strip_prefix('[').and_then(|h| h.strip_suffix(']'));
+        if bare.unwrap_or(host).parse::<IpAddr>().is_ok() {
+            return true;
+        }
+        let name = plain(host);
+        name == "localhost"
+            || LOCAL_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
+            || self.allowed.contains(&name)
+            || self.machine.has(&name)
+    }
+
+    /// Refuses what a page of another site sends, but for reads, whose answers browsers keep from it.
+    /// Programs that are no browsers say nothing of a page.
+    fn validate_page<B>(
+        &self,
+        request: &Request<B>,
+        host: Option<&Authority>,
+    ) -> Result<(), ApiError> {
+        if matches!(*request.method(), Method::GET | Method::HEAD) {
+            return Ok(());
+        }
+        let headers = request.headers();
+        if headers.contains_key(SITE) {
+            let mut sites = headers.get_all(SITE).iter();
+            if sites.all(|site| site == "same-origin" || site == "none") {
+                return Ok(());
+            }
+            let text = "a web page of another site may only read";
+            return Err(ApiError::new(StatusCode::FORBIDDEN, text));
+        }
+        let mut origins = headers.get_all(ORIGIN).iter();
+        match origins.find(|origin| !self.may_write(origin, host)) {
+            None => Ok(()),
+            Some(origin) => Err(ApiError::new(
+                StatusCode::FORBIDDEN,
+                format!(
+                    "a web page of {} may only read, unless http_config.allowed_hosts has its host",
+                    cut(&String::from_utf8_lossy(origin.as_bytes()))
+                ),
+            )),
+        }
+    }
+
+    /// Whether a page of `origin` may write: that of the `host` itself, or of one that is allowed.
+    fn may_write(&self, origin: &HeaderValue, host: Option<&Authority>) -> bool {
+        let origin = Uri::try_from(origin.as_bytes()).ok();
+        let origin = origin.as_ref().filter(|origin| origin.scheme().is_some());
+        let Some(page) = origin.and_then(Uri::authority) else {
+            return false; // "null": a page that hides where it is from.
+        };
+        host == Some(page) || self.allowed.contains(&plain(page.host()))
+    }
+}
+
+/// A name in lower case, without the final dot.
+fn plain(host: &str) -> String {
+    let name = host.strip_suffix('.').unwrap_or(host);
+    name.to_ascii_lowercase()
+}
+
+/// The host that a request names; `None` where it may name none.
+///
+/// # Errors
+/// 400.
+fn named_host<B>(request: &Request<B>) -> Result<Option<Authority>, ApiError> {
+    let mut fields = request.headers().get_all(HOST).iter();
+    let field = match (fields.next(), fields.next()) {
+        (None, _) if request.version() < Version::HTTP_11 => return Ok(None),
+        (None, _) => return Err(ApiError::bad_request("request has no Host field")),
+        (Some(field), None) => field,
+        (Some(_), Some(_)) => return Err(ApiError::bad_request("request has several Host fields")),
+    };
+    // The name in an absolute target goes first (RFC 9112 §3.2.2); an empty field names no host.
+    match request.uri().authority() {
+        Some(authority) => Ok(Some(authority.clone())),
+        None if field.is_empty() => Ok(None),
+        None => Authority::try_from(field.as_bytes())
+            .map(Some)
+            .map_err(|_| ApiError::bad_request(format!("{field:?} is no host"))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LOOPBACK: [u8; 4] = [127, 0, 0, 1];
+
+    fn hosts() -> Hosts {
+        Hosts::new(vec!["consul.example.com".to_owned()])
+    }
+
+    fn status(local: [u8; 4], target: &str, fields: &[&str]) -> u16 {
+        let mut request = Request::get(target);
+        for host in fields {
+            request = request.header(HOST, *host);
+        }
+        answer(&request.body(()).unwrap(), local)
+    }
+
+    fn answer(request: &Request<()>, local: [u8; 4]) -> u16 {
+        let checked = hosts().check(request, local.into());
+        checked.map_or_else(|error| error.status().as_u16(), |()| 200)
+    }
+
+    /// The status of a request to `10.0.0.1:8500` with these fields.
+    fn sent(method: Method, fields: &[(&str, &str)]) -> u16 {
+        let mut request = Request::builder().method(method).uri("/v1/agent/leave");
+        for (name, value) in [("Host", "10.0.0.1:8500")].iter().chain(fields) {
+            request = request.header(*name, *value);
+        }
+        answer(&request.body(()).unwrap(), [10, 0, 0, 1])
+    }
+
+    #[test]
+    fn names_that_others_can_lead_to_loopback_are_refused_there() {
+        for host in [
+            "evil.example",
+            "evil.example:8500",
+            "127.0.0.1.evil.example",
+            "localhost.evil.example",
+            "host.docker.internal.evil.example",
+            "1.2.3",
+            // An instance may be registered with the address 127.0.0.1.
+            "evil.service.consul",
+            // A network can answer it by the domain that it tells machines to search.
+            "a-name-without-dots",
+            "sub.consul.example.com",
+        ] {
+            assert_eq!(status(LOOPBACK, "/", &[host]), 403, "{host}");
+            assert_eq!(status([10, 0, 0, 1], "/", &[host]), 200, "{host}");
+        }
+        let request = Request::get("/").header(HOST, "evil.example");
+        let refused = hosts().check(&request.body(()).unwrap(), LOOPBACK.into());
+        let text = refused.unwrap_err().text().to_owned();
+        assert!(text.contains("http_config.allowed_hosts"), "{text}");
+    }
+
+    #[test]
+    fn addresses_own_names_and_allowed_ones_are_served_on_loopback() {
+        let own = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
+        for host in [
+            "",
+            "localhost",
+            "LocalHost.:8500",
+            "x.localhost",
+            "host.docker.internal:8500",
+            "host.containers.internal",
+            "127.0.0.1:8500",
+            "[::1]:8500",
+            "10.1.2.3",
+            "Consul.Example.com:443",
+            own.trim(),
+        ] {
+            assert_eq!(status(LOOPBACK, "/", &[host]), 200, "{host}");
+        }
+    }
+
+    #[test]
+    fn pages_of_other_sites_may_only_read() {
+        let evil = ("Origin", "http://evil.example");
+        for fields in [
+            &[("Sec-Fetch-Site", "cross-site")][..],
+            &[
+                ("Sec-Fetch-Site", "same-site"),
+                ("Origin", "http://10.0.0.1:8500"),
+            ],
+            &[evil],
+            &[("Origin", "null")],
+            &[("Origin", "http://10.0.0.1:3000")],
+            &[("Origin", "http://10.0.0.1:8500"), evil],
+        ] {
+            for method in [Method::PUT, Method::POST, Method::DELETE, Method::OPTIONS] {
+                assert_eq!(sent(method, fields), 403, "{fields:?}");
+            }
+            assert_eq!(sent(Method::GET, fields), 200, "{fields:?}");
+            assert_eq!(sent(Method::HEAD, fields), 200, "{fields:?}");
+        }
+    }
+
+    #[test]
+    fn own_pages_and_programs_may_write() {
+        for fields in [
+            &[][..],
+            &[
+                ("Sec-Fetch-Site", "same-origin"),
+                ("Origin", "https://proxy.example"),
+            ],
+            &[("Sec-Fetch-Site", "none")],
+            &[("Origin", "http://10.0.0.1:8500")],
+            &[("Origin", "https://consul.example.com")],
+        ] {
+            assert_eq!(sent(Method::PUT, fields), 200, "{fields:?}");
+        }
+    }
+
+    mod rfc9112 {
+        use super::*;
+
+        #[test]
+        fn a_request_names_exactly_one_host() {
+            assert_eq!(status(LOOPBACK, "/", &[]), 400);
+            assert_eq!(status(LOOPBACK, "/", &["a", "a"]), 400);
+            assert_eq!(status(LOOPBACK, "/", &["a b"]), 400);
+            assert_eq!(status([10, 0, 0, 1], "/", &["<a>"]), 400);
+            let mut old = Request::new(());
+            *old.version_mut() = Version::HTTP_10;
+            assert_eq!(answer(&old, LOOPBACK), 200);
+        }
+
+        #[test]
+        fn the_host_of_an_absolute_target_goes_first() {
+            assert_eq!(
+                status(LOOPBACK, "http://localhost/", &["evil.example"]),
+                200
+            );
+            assert_eq!(
+                status(LOOPBACK, "http://evil.example/", &["localhost"]),
+                403
+            );
+        }
+    }
+}

@@ -1,0 +1,40 @@
+//! The keys of `ui_config`.
+
+use herald_base::document::{Field, keys};
+
+keys! {
+    /// The settings of the console.
+    #[derive(Clone, Debug)]
+    pub struct Config {
+        /// Path at which the console is served: letters, digits, `-`, `_` and `/`. A proxy in front
+        /// may add any prefix without this key. `ui_config.content_path` is another spelling.
+        path: String = "/ui/".to_owned() => key_with("ui_content_path", path).shown("UIContentPath"),
+        /// Hides every button of the console that writes. The HTTP API takes writes all the same.
+        read_only: bool => key("ui_config.read_only"),
+        /// Address of a dashboard to which each service's page links, with `http` or `https`. The
+        /// console fills in `{{Service.Name}}` and `{{Datacenter}}`.
+        dashboard: String => key_with("ui_config.dashboard_url_templates.service", link),
+    }
+}
+
+/// Reads a path, and gives it a slash at both ends.
+fn path(field: &mut Field<'_>) -> Option<String> {
+    let text: String = field.filled()?.get()?;
+    let segments: Vec<_> = text.split('/').filter(|it| !it.is_empty()).collect();
+    let fits = |octet: u8| octet.is_ascii_alphanumeric() || b"-_/".contains(&octet);
+    match segments.first() {
+        _ if !text.bytes().all(fits) => {
+            field.refuse("a path may have letters, digits, '-', '_' and '/'")
+        }
+        None | Some(&"v1") => field.refuse("the path must be neither / nor below /v1/"),
+        Some(_) => Some(format!("/{}/", segments.join("/"))),
+    }
+}
+
+fn link(field: &mut Field<'_>) -> Option<String> {
+    let text: String = field.filled()?.get()?;
+    if text.starts_with("https://") || text.starts_with("http://") {
+        return Some(text);
+    }
+    field.refuse("a link must begin with http:// or https://")
+}

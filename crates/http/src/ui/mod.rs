@@ -1,0 +1,217 @@
+//! Serves the console: the static files of `files/`, and a `plain` page for browsers without scripts.
+//!
+//! The files are served as they are written. They hold no data, so they need no token.
+//!
+//! **Invariant**: every link and redirect is relative, so the console works below any path of a proxy.
+//! **Invariant**: the content policy allows no inline script or style, and no other host.
+
+mod config;
+mod plain;
+
+use std::sync::{Arc, OnceLock};
+
+use axum::body::{Body, Bytes};
+use axum::extract::State;
+use axum::http::header::{
+    CACHE_CONTROL, CONTENT_ENCODING, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, IF_NONE_MATCH,
+    REFERRER_POLICY,
+};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
+use axum::response::{IntoResponse, Response};
+use flate2::Compression;
+use serde_json::json;
+
+pub use self::config::Config;
+use super::error::ApiError;
+use super::routes::{Routes, accepts_gzip, gzip};
+use super::server::moved;
+use super::{Shared, absent};
+use crate::server::path::escape_html;
+
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
+    img-src 'self' data:; form-action 'none'; base-uri 'none'; frame-ancestors 'none'";
+
+/// The answer at the console's path while it is off.
+const OFF: &str = "the console is off: start the agent with -ui, or set ui_config.enabled = true";
+
+/// Pairs each name with the content of its file.
+macro_rules! embed {
+    ($($name:literal)*) => { &[$(($name, include_str!(concat!("files/", $name)))),*] };
+}
+
+/// The files beside `index.html`.
+const FILES: &[(&str, &str)] = embed!(
+    "console.css" "main.js" "api.js" "dom.js" "visit.js" "widgets.js" "controls.js"
+    "pages/overview.js" "pages/catalog.js" "pages/agent.js" "pages/keys.js"
+);
+
+/// The pages that Consul's console has too, below the name of a datacenter.
+const CONSUL_PAGES: [&str; 4] = ["overview", "services", "nodes", "kv"];
+
+/// Adds the console if it is `on`, and the answer of `/`.
+pub(crate) fn routes(routes: Routes, on: bool, config: &Config) -> Routes {
+    let path = config.path.as_str();
+    let bare = path.trim_end_matches('/');
+    if !on {
+        let off = async || ApiError::not_found(OFF);
+        return routes
+            .read("/", async || "herald agent")
+            .read(bare, off)
+            .read_below(path, off);
+    }
+    let redirect = |target: String| async move |method: Method| moved(&method, &target);
+    let last = bare.rsplit('/').next().unwrap_or_default();
+    let console = Arc::new(Console {
+        config: config.clone(),
+        files: OnceLock::new(),
+    });
+    let serve = async move |State(app), headers, uri| console.serve(&app, &headers, uri).await;
+    routes
+        .read("/", redirect(path.trim_start_matches('/').to_owned()))
+        .read(bare, redirect(format!("{last}/")))
+        .read(&format!("{path}plain"), plain::page)
+        .read_below(path, serve)
+}
+
+struct Console {
+    config: Config,
+    /// Made at the first request: an agent whose console nobody opens compresses nothing.
+    files: OnceLock<Vec<File>>,
+}
+
+/// A file that is ready to be sent.
+struct File {
+    name: &'static str,
+    octets: Bytes,
+    gzipped: Bytes,
+    tag: String,
+}
+
+impl Console {
+    async fn serve(&self, app: &Shared, headers: &HeaderMap, uri: Uri) -> Response {
+        let name = uri
+            .path()
+            .strip_prefix(&self.config.path)
+            .unwrap_or_default();
+        let datacenter = app.api.datacenter().as_str();
+        let files = self.files.get_or_init(|| self.load(datacenter));
+        if let Some(file) = files.iter().find(|file| file.name == name) {
+            return file.respond(headers);
+        }
+        match route_of_consul(name, datacenter) {
+            Some(route) => {
+                let up = "../".repeat(name.matches('/').count());
+                moved(&Method::GET, &format!("./{up}#/{route}"))
+            }
+            None => absent::answer(uri).await.into_response(),
+        }
+    }
+
+    fn load(&self, datacenter: &str) -> Vec<File> {
+        let settings = json!({
+            "root": "../".repeat(self.config.path.matches('/').count() - 1),
+            "datacenter": datacenter,
+            "readOnly": self.config.read_only,
+            "dashboard": self.config.dashboard,
+        });
+        let index = include_str!("files/index.html");
+        let index = index.replace("SETTINGS", &escape_html(&settings.to_string()));
+        let files = FILES
+            .iter()
+            .map(|&(name, text)| File::new(name, text.into()));
+        files.chain([File::new("", index.into())]).collect()
+    }
+}
+
+impl File {
+    fn new(name: &'static str, octets: Bytes) -> Self {
+        Self {
+            name,
+            // Weak, since both encodings have it (RFC 9110 §8.8.1).
+            tag: format!("W/\"{:08x}\"", crc32c::crc32c(&octets)),
+            gzipped: gzip(&octets, Compression::best()),
+            octets,
+        }
+    }
+
+    fn respond(&self, request: &HeaderMap) -> Response {
+        let media_type = match self.name.rsplit('.').next() {
+            Some("js") => "text/javascript; charset=utf-8",
+            Some("css") => "text/css; charset=utf-8",
+            _ => "text/html; charset=utf-8",
+        };
+        let headers = [
+            (CONTENT_TYPE, media_type),
+            (CONTENT_SECURITY_POLICY, POLICY),
+            (REFERRER_POLICY, "no-referrer"),
+            // The browser asks each time, so an upgrade never mixes files of two builds.
+            (CACHE_CONTROL, "no-cache"),
+            (ETAG, &self.tag),
+        ];
+        let known = request.get(IF_NONE_MATCH).and_then(|it| it.to_str().ok());
+        if known.is_some_and(|tags| tags.contains(&self.tag)) {
+            (StatusCode::NOT_MODIFIED, headers).into_response()
+        } else if accepts_gzip(request) {
+            let encoding = [(CONTENT_ENCODING, HeaderValue::from_static("gzip"))];
+            (headers, encoding, Body::from(self.gzipped.clone())).into_response()
+        } else {
+            (headers, Body::from(self.octets.clone())).into_response()
+        }
+    }
+}
+
+/// Translates a path of Consul's console, such as `dc1/services/web/instances`, into a route of this one.
+fn route_of_consul(path: &str, own_datacenter: &str) -> Option<String> {
+    let segments: Vec<_> = path.split('/').collect();
+    let kept = match segments.as_slice() {
+        [datacenter] | [datacenter, ""] if *datacenter == own_datacenter => 1,
+        [_, page, ..] if !CONSUL_PAGES.contains(page) => return None,
+        [_, "overview", ..] => 1,
+        [_, "kv", _, .., "edit"] => segments.len() - 1,
+        [_, "kv", ..] => segments.len(),
+        [_, _, ..] => segments.len().min(3),
+        _ => return None,
+    };
+    Some(segments[..kept].join("/"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bookmarks_of_consul_lead_to_the_same_page() {
+        for (path, route) in [
+            ("dc1", Some("dc1")),
+            ("dc2/overview/server-status", Some("dc2")),
+            ("dc1/services", Some("dc1/services")),
+            ("dc1/services/a%2Fb/instances", Some("dc1/services/a%2Fb")),
+            ("dc1/nodes/n1/health-checks", Some("dc1/nodes/n1")),
+            ("dc1/kv/app/", Some("dc1/kv/app/")),
+            ("dc1/kv/app/edit/edit", Some("dc1/kv/app/edit")),
+            ("dc1/intentions", None),
+            ("missing.js", None),
+        ] {
+            assert_eq!(route_of_consul(path, "dc1").as_deref(), route, "{path}");
+        }
+    }
+
+    #[test]
+    fn every_file_is_embedded_and_all_take_at_most_40_kb_gzipped() {
+        let console = Console {
+            config: Config::default(),
+            files: OnceLock::new(),
+        };
+        let files = console.load("dc1");
+        let octets: usize = files.iter().map(|file| file.gzipped.len()).sum();
+        assert!(octets <= 40_000, "{octets} octets");
+        let count = |folder| {
+            let path = format!("{}/src/ui/{folder}", env!("CARGO_MANIFEST_DIR"));
+            let entries = std::fs::read_dir(path).unwrap();
+            entries
+                .filter(|it| it.as_ref().unwrap().path().is_file())
+                .count()
+        };
+        assert_eq!(count("files") + count("files/pages"), files.len());
+    }
+}

@@ -1,0 +1,280 @@
+//! `/ui/plain`: one page that is made on the server, for browsers without scripts.
+//!
+//! **Invariant**: every text from outside goes through [`escape_html`], and the content policy
+//! allows neither scripts nor inline styles, so that a name like `<script>` is only a name.
+
+use std::fmt::Write as _;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY};
+use axum::http::{HeaderValue, Uri};
+use axum::response::{IntoResponse, Response};
+
+use herald_api::Excerpt;
+use herald_api::methods::status::Leader;
+use herald_client::http::encode;
+use herald_store as store;
+use herald_store::catalog::{Instance, NodeEntry, ServiceEntry};
+use herald_types::{Consistency, Member, RequestContext, Status};
+
+use crate::Shared;
+use crate::error::ApiError;
+use crate::extract::Token;
+use crate::query::Query;
+use crate::server::path::escape_html;
+
+/// Most services, nodes and members shown.
+const ROWS_MAX: usize = 500;
+/// Most instances looked at for the health of all services together.
+const INSTANCES_MAX: usize = 50_000;
+const POLICY: HeaderValue = HeaderValue::from_static(
+    "default-src 'none'; style-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
+);
+const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
+
+/// `GET /ui/plain`: services, nodes, members, the leader. `?name=` shows only names that contain it.
+///
+/// # Errors
+/// 500: a client agent reaches no server.
+pub(super) async fn page(
+    State(app): State<Shared>,
+    Token(token): Token,
+    query: Query,
+    uri: Uri,
+) -> Result<Response, ApiError> {
+    let context = RequestContext {
+        token,
+        consistency: Consistency::Stale,
+        ..RequestContext::default()
+    };
+    let leader = app.api.look_up::<Leader>(&context).await?;
+    let page = Page {
+        state: app.api.excerpt(&context, Excerpt::All).await?,
+        root: "../".repeat(uri.path().matches('/').count() - 1),
+        wanted: query.get("name").unwrap_or_default().to_ascii_lowercase(),
+        title: format!(
+            "{} in {}",
+            app.control.description().node,
+            app.api.datacenter()
+        ),
+        leader: Some(leader).filter(|address| !address.is_empty()),
+        members: app.control.members(false),
+    };
+    let stops = |_| ApiError::internal("agent is stopping").retry();
+    let html = tokio::task::spawn_blocking(move || page.write())
+        .await
+        .map_err(stops)?;
+    let mut response = Body::from(html).into_response();
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HTML);
+    headers.insert(CONTENT_SECURITY_POLICY, POLICY);
+    headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
+    Ok(response)
+}
+
+/// What the page shows.
+struct Page {
+    state: Arc<store::State>,
+    /// The way from this page to the root of the agent, such as `../`.
+    root: String,
+    wanted: String,
+    title: String,
+    leader: Option<String>,
+    members: Vec<Member>,
+}
+
+impl Page {
+    fn write(&self) -> String {
+        let title = escape_html(&self.title);
+        let leader = self
+            .leader
+            .as_deref()
+            .map_or("none".to_owned(), escape_html);
+        format!(
+            "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
+             <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
+             <title>{title} - herald</title>\n<link rel=\"stylesheet\" href=\"console.css\">\n\
+             </head>\n<body>\n<header><h1>herald</h1><p>{title}, leader {leader}, index {index}</p>\n\
+             <form action=\"plain\"><input type=\"search\" name=\"name\" value=\"{wanted}\" \
+             placeholder=\"part of a name\" aria-label=\"part of a name\"> \
+             <button>show</button></form></header>\n<main>\n{services}{nodes}{members}</main>\n\
+             </body>\n</html>\n",
+            index = self.state.applied(),
+            wanted = escape_html(&self.wanted),
+            services = self.services(),
+            nodes = self.nodes(),
+            members = self.members(),
+        )
+    }
+
+    fn is_wanted(&self, name: &str) -> bool {
+        name.to_ascii_lowercase().contains(&self.wanted)
+    }
+
+    fn services(&self) -> String {
+        let mut budget = INSTANCES_MAX;
+        let wanted = self
+            .state
+            .catalog
+            .services()
+            .filter(|entry| self.is_wanted(entry.name.as_str()));
+        let row = |entry: &Arc<ServiceEntry>| {
+            let health = match budget.checked_sub(entry.len()) {
+                None => [const { String::new() }; 3].map(|_| "?".to_owned()),
+                Some(rest) => {
+                    budget = rest;
+                    self.health(entry).map(|count| count.to_string())
+                }
+            };
+            let tags = entry.tags().join(", ");
+            let [passing, warning, critical] = health;
+            vec![
+                link("health/service", entry.name.as_str(), &self.root),
+                entry.len().to_string(),
+                mark("passing", &passing),
+                mark("warning", &warning),
+                mark("critical", &critical),
+                escape_html(&tags),
+            ]
+        };
+        let heads = [
+            "Service",
+            "Instances",
+            "Passing",
+            "Warning",
+            "Critical",
+            "Tags",
+        ];
+        table("Services", &heads, wanted.map(row))
+    }
+
+    /// Passing, warning and critical instances.
+    fn health(&self, entry: &ServiceEntry) -> [usize; 3] {
+        let mut counts = [0; 3];
+        let [passing, warning, critical] = &mut counts;
+        for instance in entry.instances() {
+            let node = self.state.catalog.node(&instance.node);
+            match worst(node.map(|node| &**node), instance) {
+                Status::Passing => *passing += 1,
+                Status::Warning => *warning += 1,
+                Status::Critical => *critical += 1,
+            }
+        }
+        counts
+    }
+
+    fn nodes(&self) -> String {
+        let wanted = self
+            .state
+            .catalog
+            .nodes()
+            .filter(|entry| self.is_wanted(entry.node.name.as_str()));
+        let row = |entry: &Arc<NodeEntry>| {
+            let checks = entry.checks().map(|entry| entry.check.status);
+            let health = checks.max().unwrap_or(Status::Passing).as_str();
+            vec![
+                link("internal/ui/node", entry.node.name.as_str(), &self.root),
+                escape_html(&entry.node.address.to_string()),
+                entry.instances().count().to_string(),
+                format!("<span class=\"{health}\">{health}</span>"),
+            ]
+        };
+        table(
+            "Nodes",
+            &["Node", "Address", "Services", "Worst check"],
+            wanted.map(row),
+        )
+    }
+
+    fn members(&self) -> String {
+        let wanted = self
+            .members
+            .iter()
+            .filter(|member| self.is_wanted(&member.name));
+        let row = |member: &Member| {
+            let role = member.tags.get("role").map_or("", String::as_str);
+            vec![
+                escape_html(&member.name),
+                SocketAddr::new(member.address, member.port).to_string(),
+                member.status.as_str().to_owned(),
+                escape_html(if role == "consul" { "server" } else { "client" }),
+            ]
+        };
+        table(
+            "Members",
+            &["Member", "Address", "Status", "Role"],
+            wanted.map(row),
+        )
+    }
+}
+
+/// The worst status over the instance's checks and those of its node.
+fn worst(node: Option<&NodeEntry>, instance: &Instance) -> Status {
+    let of_node = node.into_iter().flat_map(NodeEntry::node_checks);
+    let statuses = of_node
+        .chain(&instance.checks)
+        .map(|entry| entry.check.status);
+    statuses.max().unwrap_or(Status::Passing)
+}
+
+/// Links a name to the answer of the API that has its checks.
+fn link(path: &str, name: &str, root: &str) -> String {
+    let (target, name) = (encode(name), escape_html(name));
+    format!("<a href=\"{root}v1/{path}/{target}?pretty&amp;stale\">{name}</a>")
+}
+
+/// A count in the colour of its status, pale when it is zero.
+fn mark(status: &str, count: &str) -> String {
+    let class = if count == "0" { "dim" } else { status };
+    format!("<span class=\"{class}\">{count}</span>")
+}
+
+/// A table of cells that are HTML already; says so when it shows only the first rows.
+fn table(title: &str, heads: &[&str], mut rows: impl Iterator<Item = Vec<String>>) -> String {
+    let mut html = String::new();
+    let mut shown = 0_usize;
+    let mut body = String::new();
+    for row in rows.by_ref().take(ROWS_MAX) {
+        shown += 1;
+        body.push_str("<tr>");
+        for cell in row {
+            put(&mut body, format_args!("<td>{cell}</td>"));
+        }
+        body.push_str("</tr>\n");
+    }
+    let mut head = String::new();
+    for name in heads {
+        put(&mut head, format_args!("<th>{name}</th>"));
+    }
+    let total = shown + rows.count();
+    put(
+        &mut html,
+        format_args!("<section><h2>{title} <small>{total}</small></h2>\n"),
+    );
+    if total == 0 {
+        html.push_str("<p>none</p>");
+    } else {
+        put(
+            &mut html,
+            format_args!("<table><thead><tr>{head}</tr></thead><tbody>\n{body}</tbody></table>"),
+        );
+    }
+    if total > shown {
+        put(
+            &mut html,
+            format_args!(
+                "<p>the first {shown} of {total}; ask for a part of a name to see others</p>"
+            ),
+        );
+    }
+    html.push_str("</section>\n");
+    html
+}
+
+fn put(html: &mut String, text: std::fmt::Arguments<'_>) {
+    html.write_fmt(text)
+        .expect("writing to a string does not fail");
+}

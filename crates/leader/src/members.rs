@@ -1,0 +1,125 @@
+//! The members of the LAN pool, as the duties read them.
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+use herald_gossip::pool::Pool;
+use herald_gossip::tags;
+use herald_raft::{Peer, ServerId, Status};
+use herald_store as store;
+use herald_types::{Datacenter, Member, MemberStatus};
+
+use super::config::OwnServer;
+
+/// Where members are read.
+pub trait Members: Send + Sync + 'static {
+    /// All members, as last published.
+    fn members(&self) -> Arc<[Member]>;
+
+    /// Changes whenever they do.
+    fn members_changed(&self) -> watch::Receiver<u64>;
+
+    /// Whether an agent of this name, which is no member now, was one.
+    fn was_member(&self, _name: &str) -> bool {
+        false
+    }
+
+    /// Whether none of them has been heard for so long that this agent is cut off, if any is there.
+    fn is_silent(&self) -> bool {
+        false
+    }
+
+    /// Whether `member` answers a ping within a second, whatever its status is.
+    fn answers(&self, _member: &Member) -> impl Future<Output = bool> + Send {
+        async { false }
+    }
+}
+
+impl Members for Pool {
+    fn members(&self) -> Arc<[Member]> {
+        Self::members(self)
+    }
+    fn members_changed(&self) -> watch::Receiver<u64> {
+        Self::members_changed(self)
+    }
+    fn was_member(&self, name: &str) -> bool {
+        Self::was_member(self, name)
+    }
+    fn is_silent(&self) -> bool {
+        Self::is_silent(self)
+    }
+    fn answers(&self, member: &Member) -> impl Future<Output = bool> + Send {
+        Self::answers(self, member)
+    }
+}
+
+/// Members that never change: those of an agent without a pool.
+impl Members for Arc<[Member]> {
+    fn members(&self) -> Self {
+        Self::clone(self)
+    }
+    fn members_changed(&self) -> watch::Receiver<u64> {
+        watch::channel(0).1
+    }
+}
+
+/// The newest kind of operation that every server of a datacenter can apply. One that has failed may
+/// come back.
+pub fn newest_kind(datacenter: &Datacenter, members: &[Member]) -> u16 {
+    let servers = members.iter().filter_map(tags::Server::of);
+    let servers = servers
+        .filter(|server| server.datacenter == *datacenter && server.status != MemberStatus::Left);
+    let kinds = servers.filter_map(|server| server.commands);
+    kinds.min().unwrap_or(store::KIND_NEWEST)
+}
+
+/// Whether each server of the cluster is known to apply operations of this kind. One that gossip does
+/// not know counts as unable: just after a start, gossip knows nobody.
+pub(super) fn all_can_apply(kind: u16, status: &Status, members: &[Member]) -> bool {
+    let servers = members.iter().filter_map(tags::Server::of);
+    let servers = servers.filter(|it| it.is_herald() && it.status != MemberStatus::Left);
+    let (able, older): (Vec<_>, Vec<_>) = servers.partition(|it| it.commands >= Some(kind));
+    let is_able = |id| able.iter().any(|it| it.id.map(ServerId::from) == Some(id));
+    // An older server that is not in the cluster yet, or no longer, would be taken in.
+    older.is_empty() && status.is_initialized() && status.servers.iter().all(|it| is_able(it.id))
+}
+
+/// Waits for a change; for ever once there can be none.
+pub(super) async fn changed<T>(changes: &mut watch::Receiver<T>) {
+    if changes.changed().await.is_err() {
+        std::future::pending::<()>().await;
+    }
+}
+
+/// A server as gossip has it.
+pub(super) struct GossipServer {
+    pub(super) id: ServerId,
+    pub(super) peer: Peer,
+    pub(super) expect: u32,
+    pub(super) bootstrap: bool,
+    pub(super) may_vote: bool,
+    pub(super) status: MemberStatus,
+}
+
+/// Lists the other herald servers of this datacenter.
+pub(super) fn other_servers(
+    own: &OwnServer,
+    members: &[Member],
+) -> impl Iterator<Item = GossipServer> {
+    let servers = members.iter().filter_map(tags::Server::of);
+    let peers = servers.filter(|server| server.is_herald() && server.datacenter == own.datacenter);
+    peers.filter_map(|server| {
+        Some(GossipServer {
+            id: server.id.map(ServerId::from).filter(|id| *id != own.id)?,
+            peer: Peer {
+                name: server.name,
+                address: server.address,
+            },
+            expect: server.expect,
+            bootstrap: server.bootstrap,
+            may_vote: !server.read_replica,
+            status: server.status,
+        })
+    })
+}

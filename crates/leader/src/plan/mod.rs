@@ -1,0 +1,329 @@
+//! Decides what is to change in the catalog so that it says what the pool says.
+//!
+//! The pool is right: a name belongs to the member of that name, whatever id stood there before, and
+//! an id to the member that tells it.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use herald_gossip::tags::{self, Role, Server};
+use herald_store::catalog::{Catalog, Deregistration, NodeEntry, Operation, Registration};
+use herald_types::{Check, Member, MemberStatus, Node, NodeId, NodeName, SERVERS_SERVICE, Service};
+
+use super::{Config, entry};
+
+/// The changes that bring the catalog in line with the pool.
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    /// In this order; those of one node stand together.
+    pub(super) operations: Vec<Operation>,
+    /// Members that can have no node because of their names.
+    pub(super) unusable: Vec<String>,
+}
+
+/// How a name stands in the pool. Of two members whose names differ only by case, the one that
+/// stands further down here is the node.
+#[derive(Clone, Copy)]
+enum Place<'a> {
+    /// Has gone.
+    Left,
+    /// Does not answer.
+    Failed,
+    /// Needs no change: it is about to leave, or of a kind that has no node.
+    Untouched,
+    /// Answers; with the id that it tells.
+    Alive(&'a Member, Option<NodeId>),
+}
+
+impl Place<'_> {
+    fn rank(&self) -> u8 {
+        match self {
+            Self::Left => 0,
+            Self::Failed => 1,
+            Self::Untouched => 2,
+            Self::Alive(..) => 3,
+        }
+    }
+}
+
+/// Compares `members` with `catalog`. Nodes that the pool does not know go if `member_once` says that
+/// they were members; the others were registered through the API.
+pub(super) fn plan(
+    config: &Config,
+    members: &[Member],
+    catalog: &Catalog,
+    member_once: &dyn Fn(&NodeName) -> bool,
+) -> Plan {
+    let mut plan = Plan::default();
+    let mut places = BTreeMap::new();
+    for member in members {
+        let Some(place) = place(config, member) else {
+            continue;
+        };
+        let Ok(name) = member.name.parse::<NodeName>() else {
+            if !matches!(place, Place::Untouched) {
+                plan.unusable.push(member.name.clone());
+            }
+            continue;
+        };
+        let before = places.get(&name).map_or(0, Place::rank);
+        if place.rank() >= before {
+            // An equal key in another spelling would stay.
+            places.remove(&name);
+            places.insert(name, place);
+        }
+    }
+    let own = config.node.name.clone();
+    places.entry(own).or_insert(Place::Untouched);
+    let planner = Planner {
+        config,
+        catalog,
+        owners: owners(&places, catalog),
+        places,
+        alive: entry::health(true),
+        failed: entry::health(false),
+    };
+    planner.lost(member_once, &mut plan.operations);
+    planner.found(&mut plan.operations);
+    plan
+}
+
+/// Classifies a member. `None` for foreign servers and for this node's name in another spelling, which
+/// the catalog ignores.
+fn place<'a>(config: &Config, member: &'a Member) -> Option<Place<'a>> {
+    let own_name = config.node.name.as_str();
+    let own = member.name == own_name;
+    let alike = member.name.eq_ignore_ascii_case(own_name);
+    if !own && (alike || tags::is_foreign_server(&member.tags)) {
+        return None;
+    }
+    let has_node = match Role::of(&member.tags) {
+        Role::Server => Server::of(member).is_some_and(|server| server.is_herald()),
+        Role::Client => true,
+        Role::Unknown => false,
+    };
+    let here = member.tags.get("dc").map(String::as_str) == Some(config.datacenter.as_str());
+    Some(match member.status {
+        _ if !(has_node && here) => Place::Untouched,
+        MemberStatus::Alive if own => Place::Alive(member, config.node.id),
+        MemberStatus::Alive => Place::Alive(member, tags::node_id(member)),
+        MemberStatus::Failed if !own => Place::Failed,
+        MemberStatus::Left if !own => Place::Left,
+        _ => Place::Untouched,
+    })
+}
+
+/// The one name for each id of members that are alive: where several tell the same, the one whose
+/// node has it already.
+fn owners(places: &BTreeMap<NodeName, Place<'_>>, catalog: &Catalog) -> HashMap<NodeId, NodeName> {
+    let mut owners = HashMap::new();
+    for (name, place) in places {
+        let Place::Alive(_, Some(id)) = place else {
+            continue;
+        };
+        let stored = catalog.node_by_id(*id);
+        if stored.is_some_and(|entry| entry.node.name == *name) {
+            owners.insert(*id, name.clone());
+        } else {
+            owners.entry(*id).or_insert_with(|| name.clone());
+        }
+    }
+    owners
+}
+
+struct Planner<'a> {
+    config: &'a Config,
+    catalog: &'a Catalog,
+    places: BTreeMap<NodeName, Place<'a>>,
+    owners: HashMap<NodeId, NodeName>,
+    alive: Check,
+    failed: Check,
+}
+
+impl Planner<'_> {
+    /// Nodes whose members are no more, or do not answer: first, since DNS still answers them.
+    fn lost(&self, member_once: &dyn Fn(&NodeName) -> bool, operations: &mut Vec<Operation>) {
+        for (name, place) in &self.places {
+            let entry = self.catalog.node(name);
+            let Some(entry) = entry.filter(|entry| !self.is_renamed(entry)) else {
+                continue;
+            };
+            match place {
+                Place::Failed if !has_check(entry, &self.failed) => {
+                    operations.push(with_check(entry, &self.failed));
+                }
+                Place::Left => operations.push(gone(entry)),
+                _ => {}
+            }
+        }
+        let unknown = |entry: &&Arc<NodeEntry>| {
+            let name = &entry.node.name;
+            let has_health = entry.check(&self.alive.id).is_some();
+            has_health
+                && !self.places.contains_key(name)
+                && !self.is_renamed(entry)
+                && member_once(name)
+        };
+        let unknown = self.catalog.nodes().filter(unknown);
+        operations.extend(unknown.map(|entry| gone(entry)));
+    }
+
+    /// Nodes of members that are alive. Renamed nodes come first, so that the old name is free for its
+    /// new owner.
+    fn found(&self, operations: &mut Vec<Operation>) {
+        let mut in_place = Vec::new();
+        for (name, place) in &self.places {
+            let Place::Alive(member, id) = place else {
+                continue;
+            };
+            let id = id.filter(|id| self.owners.get(id) == Some(name));
+            match self.catalog.node(name) {
+                None => operations.push(self.add(name, member, id)),
+                Some(entry) if self.is_placeholder(entry, id) => {
+                    operations.push(gone(entry));
+                    operations.push(self.add(name, member, id));
+                }
+                Some(entry) => in_place.push((entry, *member, id)),
+            }
+        }
+        for (entry, member, id) in in_place {
+            self.keep(entry, member, id, operations);
+        }
+    }
+
+    /// Adds a node, or gives the one with this id its new name.
+    fn add(&self, name: &NodeName, member: &Member, id: Option<NodeId>) -> Operation {
+        Operation::from(Registration {
+            node: self.node(name, member, id),
+            skip_node_update: true,
+            service: service(member),
+            checks: vec![self.alive.clone()],
+        })
+    }
+
+    /// Brings a node in line that is there.
+    fn keep(
+        &self,
+        entry: &NodeEntry,
+        member: &Member,
+        id: Option<NodeId>,
+        operations: &mut Vec<Operation>,
+    ) {
+        let name = &entry.node.name;
+        if is_taken_over(entry, id) {
+            operations.extend(self.take_over(entry, member, id));
+            return;
+        }
+        let wanted = service(member);
+        let id_of_service = SERVERS_SERVICE.parse().expect("the id is short");
+        let stored = entry
+            .instance(&id_of_service)
+            .map(|stored| &*stored.service);
+        if wanted.is_none() && stored.is_some_and(entry::is_servers_service) {
+            let service = Deregistration::Service(name.clone(), id_of_service);
+            operations.push(Operation::Deregister(service));
+        }
+        let service = wanted.filter(|wanted| stored != Some(wanted));
+        let node = self.node(name, member, id);
+        // As long as its agent has not spoken, the pool knows best where a node is.
+        let moved =
+            is_bare(entry) && entry.node.id == node.id && entry.node.address != node.address;
+        if moved || service.is_some() || !has_check(entry, &self.alive) {
+            operations.push(Operation::from(Registration {
+                node,
+                skip_node_update: !moved,
+                service,
+                checks: vec![self.alive.clone()],
+            }));
+        }
+    }
+
+    /// Gives a node to another machine, which has its name now. What ran on the old one stays until
+    /// the agent of the new one says what runs there: it may have been told to run the same.
+    fn take_over(
+        &self,
+        entry: &NodeEntry,
+        member: &Member,
+        id: Option<NodeId>,
+    ) -> impl Iterator<Item = Operation> {
+        // The catalog takes a name from its node only if that is dead. It is: the pool has one
+        // member of that name, which is not it.
+        let dead = (!has_check(entry, &self.failed)).then(|| with_check(entry, &self.failed));
+        let taken = Operation::from(Registration {
+            node: self.node(&entry.node.name, member, id),
+            skip_node_update: false,
+            service: service(member),
+            checks: vec![self.alive.clone()],
+        });
+        dead.into_iter().chain([taken])
+    }
+
+    /// Whether `entry` was made while another name still had this id, which is free now: the node
+    /// with that id is to get this name, with all that runs on it.
+    fn is_placeholder(&self, entry: &NodeEntry, id: Option<NodeId>) -> bool {
+        let other = id.and_then(|id| self.catalog.node_by_id(id));
+        let mut instances = entry.instances();
+        other.is_some()
+            && entry.node.id.is_none()
+            && instances.all(|instance| entry::is_servers_service(&instance.service))
+    }
+
+    /// Whether a member that is alive takes this node's id to another name.
+    fn is_renamed(&self, entry: &NodeEntry) -> bool {
+        let owner = entry.node.id.and_then(|id| self.owners.get(&id));
+        owner.is_some_and(|owner| {
+            let there = self.catalog.node(owner);
+            *owner != entry.node.name && there.is_none_or(|there| there.node.id.is_some())
+        })
+    }
+
+    fn node(&self, name: &NodeName, member: &Member, id: Option<NodeId>) -> Node {
+        if *name == self.config.node.name {
+            return self.config.node.clone();
+        }
+        Node {
+            id,
+            ..Node::new(name.clone(), member.address.to_canonical().into())
+        }
+    }
+}
+
+/// Whether `entry` belongs to another machine than the one with this `id`. A node without an id
+/// belongs to any agent of that name, which gives it one.
+fn is_taken_over(entry: &NodeEntry, id: Option<NodeId>) -> bool {
+    entry.node.id.is_some() && id.is_some() && entry.node.id != id
+}
+
+/// Whether the leader made this node: an agent adds addresses and metadata to its own, and external
+/// nodes have no ids.
+fn is_bare(entry: &NodeEntry) -> bool {
+    let node = &entry.node;
+    node.id.is_some() && node.tagged_addresses.is_empty() && node.meta.is_empty()
+}
+
+fn service(member: &Member) -> Option<Service> {
+    Server::of(member).map(|server| entry::servers_service(member, &server))
+}
+
+fn has_check(entry: &NodeEntry, check: &Check) -> bool {
+    let stored = entry.check(&check.id);
+    stored.is_some_and(|stored| stored.check == *check)
+}
+
+/// Sets a check on a node that is there. Without the node's id: should the node have gone or been
+/// renamed in the meantime, this must not rename another.
+fn with_check(entry: &NodeEntry, check: &Check) -> Operation {
+    Operation::from(Registration {
+        node: Node::new(entry.node.name.clone(), entry.node.address.clone()),
+        skip_node_update: true,
+        service: None,
+        checks: vec![check.clone()],
+    })
+}
+
+fn gone(entry: &NodeEntry) -> Operation {
+    Operation::Deregister(Deregistration::Node(entry.node.name.clone()))
+}
+
+#[cfg(test)]
+mod tests;

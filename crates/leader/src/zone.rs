@@ -1,0 +1,159 @@
+//! Publishes the zone for secondary name servers: with this leader's settings, and a serial above theirs.
+//!
+//! A secondary ignores a serial below its own, as that of a new or restored cluster may be. No server can
+//! tell that it was restored, so each leadership asks the secondaries and begins the zone anew.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::sync::watch;
+
+use herald_base::clock;
+use herald_base::task::Tasks;
+use herald_client::Transport;
+use herald_client::dns::ask;
+use herald_raft::Raft;
+use herald_store::zone::{self, Serial, Version};
+use herald_store::{Operation, Reader};
+
+use super::duty::{Duty, RETRY, propose};
+use super::members::{Members, all_can_apply, changed};
+
+/// Time between two rounds of questions to the secondaries.
+const ROUND: Duration = Duration::from_secs(10);
+/// Longest wait for the serial of a secondary.
+const ANSWER_WAIT: Duration = Duration::from_secs(1);
+
+/// Rounds without a serial that are not logged: a new secondary has none until its first transfer.
+const MISSES_TOLERATED: u32 = 3;
+
+/// The zone as this server's configuration has it.
+#[derive(Clone, Debug)]
+pub struct ZoneConfig {
+    /// The name of the zone.
+    pub domain: String,
+    /// The settings that its records follow.
+    pub settings: Arc<zone::Settings>,
+    /// The secondaries that are notified.
+    pub secondaries: Vec<SocketAddr>,
+}
+
+/// Has this server publish the zone while it leads. `config` is `None` while transfer is off.
+pub fn start_zone(
+    config: watch::Receiver<Option<ZoneConfig>>,
+    members: impl Members,
+    reader: Reader,
+    raft: &Raft,
+    tasks: &Tasks,
+) {
+    let publisher = Publisher {
+        config,
+        members,
+        reader,
+        raft: raft.clone(),
+        misses: BTreeMap::new(),
+    };
+    publisher.start(raft, tasks);
+}
+
+struct Publisher<M> {
+    config: watch::Receiver<Option<ZoneConfig>>,
+    members: M,
+    reader: Reader,
+    raft: Raft,
+    /// The rounds in a row in which each secondary has told no serial.
+    misses: BTreeMap<SocketAddr, u32>,
+}
+
+impl<M: Members> Duty for Publisher<M> {
+    async fn lead(&mut self) {
+        // The secondaries whose serials this leadership has taken into account; `None` until it publishes.
+        let mut heard = None;
+        loop {
+            let config = self.config.borrow_and_update().clone();
+            let pause = match config {
+                Some(config) => self
+                    .round(&config, &mut heard)
+                    .await
+                    .map_or(RETRY, |()| ROUND),
+                None => Duration::MAX,
+            };
+            drop(tokio::time::timeout(pause, changed(&mut self.config)).await);
+        }
+    }
+}
+
+impl<M: Members> Publisher<M> {
+    /// Asks the secondaries, and publishes the zone if need be; `None` if that has to be tried again.
+    async fn round(
+        &mut self,
+        config: &ZoneConfig,
+        heard: &mut Option<BTreeSet<SocketAddr>>,
+    ) -> Option<()> {
+        let answers = self.ask_secondaries(config).await;
+        let current = self.reader.peek(|state| state.zone.version().cloned());
+        if let (Some(current), Some(heard)) = (&current, &*heard) {
+            // One that was away until now may hold a serial of another history, even a lower one.
+            let is_astray = |(address, serial): &(SocketAddr, Serial)| {
+                serial.is_after(current.serial) || !heard.contains(address)
+            };
+            if current.settings == config.settings && !answers.iter().any(is_astray) {
+                return Some(());
+            }
+        }
+        if current.is_none()
+            && !all_can_apply(zone::KIND, &self.raft.status(), &self.members.members())
+        {
+            return None;
+        }
+        let time = Serial(u32::try_from(clock::since_epoch().as_secs()).unwrap_or(u32::MAX));
+        let theirs = answers.iter().map(|(_, serial)| *serial);
+        let version = Version {
+            serial: theirs.map(Serial::next).fold(time, Serial::later),
+            settings: Arc::clone(&config.settings),
+        };
+        propose(&self.raft, Operation::Zone(version)).await?;
+        let published = self
+            .reader
+            .peek(|state| Some(state.zone.version()?.serial))?;
+        tracing::info!(
+            "the zone {} begins anew with serial {published}",
+            config.domain
+        );
+        heard
+            .get_or_insert_default()
+            .extend(answers.iter().map(|(address, _)| address));
+        Some(())
+    }
+
+    /// Gives the serials of the secondaries that tell one.
+    async fn ask_secondaries(&mut self, config: &ZoneConfig) -> Vec<(SocketAddr, Serial)> {
+        let asked = config
+            .secondaries
+            .iter()
+            .map(|it| serial_at(*it, &config.domain));
+        let mut answers = Vec::new();
+        for (address, serial) in config.secondaries.iter().zip(join_all(asked).await) {
+            let misses = self.misses.entry(*address).or_default();
+            *misses = serial.map_or(misses.saturating_add(1), |_| 0);
+            if *misses == MISSES_TOLERATED + 1 {
+                tracing::warn!(
+                    "the secondary {address} tells no serial of {} over TCP: it may not follow after a restore",
+                    config.domain
+                );
+            }
+            answers.extend(serial.map(|serial| (*address, serial)));
+        }
+        answers
+    }
+}
+
+/// Asks a secondary for its serial. TCP keeps forged answers out.
+async fn serial_at(secondary: SocketAddr, domain: &str) -> Option<Serial> {
+    let question = format!("{domain} SOA").parse().ok()?;
+    let answer = ask(secondary, Transport::Tcp, &question, ANSWER_WAIT).await;
+    answer.ok()?.serial().map(Serial)
+}

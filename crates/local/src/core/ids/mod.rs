@@ -1,0 +1,228 @@
+//! Gives each check an id of its own where several services ask for one and the same.
+//!
+//! Over HTTP the newest registration has the id that it asks for, since the service reports under
+//! it; the check that had it goes on as `service:<id>:<n>`. In files the check that is there already
+//! keeps the id, else the one whose service comes first by id, and the others are named so.
+//!
+//! **Invariant**: no service loses a check because another service registers one.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tokio::time::Instant;
+
+use herald_types::{CheckId, NameError, ServiceId};
+
+use super::super::definition::CheckDefinition;
+use super::super::kept::Record;
+use super::super::state::LocalCheck;
+use super::{Arc, Core};
+
+type Checks = BTreeMap<CheckId, CheckDefinition>;
+
+/// A check that goes on under another id.
+#[derive(Debug)]
+pub(super) struct Move {
+    pub(super) from: CheckId,
+    pub(super) to: CheckId,
+}
+
+/// The first of the ids `service:<id>:1`, `:2` … that is free.
+fn own_id(service: &ServiceId, taken: impl Fn(&CheckId) -> bool) -> Result<CheckId, NameError> {
+    let ids = (1_u32..).map(|number| format!("service:{service}:{number}").parse::<CheckId>());
+    // An id that is too long ends the search.
+    let mut free = ids.filter(|id| !id.as_ref().is_ok_and(&taken));
+    free.next().expect("there are fewer checks than numbers")
+}
+
+impl Core {
+    /// Which checks must go on under another id before `checks` are put in place: those of other
+    /// services that have one of their ids, and those that gave up one of these ids earlier.
+    pub(super) fn moves(&self, checks: &Checks) -> Result<Vec<Move>, NameError> {
+        let (mut moves, mut back) = (Vec::new(), Vec::new());
+        let (mut new, displaced) = (BTreeSet::new(), self.moved_checks(checks));
+        for (id, check) in checks {
+            let (present, service) = (self.state.check(id), check.service_id.as_ref());
+            let owner = present.and_then(|present| present.check.service_id.as_ref());
+            if present.is_some() && owner == service {
+                continue;
+            }
+            if let Some(owner) = owner {
+                let to = own_id(owner, |id| {
+                    self.state.check(id).is_some() || checks.contains_key(id) || new.contains(id)
+                })?;
+                new.insert(to.clone());
+                let from = id.clone();
+                moves.push(Move { from, to });
+            }
+            // The service may have given up this id earlier: its check returns.
+            let own = service.and_then(|service| displaced.get(&(service, id)));
+            if let Some(from) = own.filter(|from| !checks.contains_key(*from)) {
+                let (from, to) = (from.clone(), id.clone());
+                back.push(Move { from, to });
+            }
+        }
+        moves.extend(back);
+        Ok(moves)
+    }
+
+    /// The checks in place that go on under another id, by service and the id that they were
+    /// registered with; of the services of `checks`.
+    fn moved_checks<'a>(
+        &'a self,
+        checks: &'a Checks,
+    ) -> BTreeMap<(&'a ServiceId, &'a CheckId), CheckId> {
+        let services: BTreeSet<&ServiceId> = checks
+            .values()
+            .filter_map(|check| check.service_id.as_ref())
+            .collect();
+        let mut moved = BTreeMap::new();
+        for service in services {
+            for id in self.state.checks_of(service) {
+                let local = self.state.check(&id);
+                if let Some(asked) = local.and_then(|local| local.definition.id.as_ref()) {
+                    moved.insert((service, asked), id);
+                }
+            }
+        }
+        moved
+    }
+
+    /// The check of `service` that was registered as `asked` and goes on under another id.
+    fn moved_check(&self, service: &ServiceId, asked: &CheckId) -> Option<CheckId> {
+        let mut own = self.state.checks_of(service).into_iter();
+        own.find(|id| {
+            let local = self.state.check(id);
+            local.is_some_and(|local| local.definition.id.as_ref() == Some(asked))
+        })
+    }
+
+    /// What the disk must have of `moves`, but for the ids that the new registration takes.
+    pub(super) fn move_records<'a>(
+        &'a self,
+        moves: &'a [Move],
+    ) -> impl Iterator<Item = Record> + 'a {
+        moves.iter().filter_map(|Move { from, to }| {
+            let local = self.state.check(from)?;
+            if local.definition.id.as_ref() == Some(to) {
+                return Some(Record::NoCheck(from.clone()));
+            }
+            let kept = !self.files.defines_check(from);
+            kept.then(|| Record::Check(to.clone(), Arc::new(moved(local, from, to))))
+        })
+    }
+
+    /// Lets a check go on under another id, with its status and output.
+    pub(super) fn move_check(&mut self, now: Instant, Move { from, to }: &Move) {
+        let Some(before) = self.state.check(from).cloned() else {
+            return;
+        };
+        let machine = self.machines.remove(from);
+        self.remove_check(from);
+        self.mark_check(from.clone());
+        self.remove_check(to);
+        self.files.move_check(from, to);
+        let definition = Arc::new(moved(&before, from, to));
+        if definition.id.is_some() {
+            let service = before.check.service_id.as_ref().map(ToString::to_string);
+            tracing::warn!(
+                service,
+                "another service registers check {from}: this service's check of that id is now {to}, and takes reports under that id"
+            );
+        }
+        if let Some(machine) = machine {
+            self.machines.insert(to.clone(), machine);
+        }
+        self.followers.add(to, &definition.mechanism);
+        let mut local = LocalCheck::clone(&before);
+        local.check.id = to.clone();
+        local.definition = Arc::clone(&definition);
+        self.state.put_check(Arc::new(local));
+        self.keeping.check(to);
+        self.begin(now, to, &definition.mechanism);
+        self.wind(to);
+        self.mark_check(to.clone());
+    }
+}
+
+/// The definition of a check that goes on as `to`: it remembers the id that was asked for.
+fn moved(local: &LocalCheck, from: &CheckId, to: &CheckId) -> CheckDefinition {
+    let definition = CheckDefinition::clone(&local.definition);
+    let asked = definition.id.clone().unwrap_or_else(|| from.clone());
+    CheckDefinition {
+        id: Some(asked).filter(|asked| asked != to),
+        ..definition
+    }
+}
+
+/// The owner of each check id in a set of files.
+#[derive(Debug, Default)]
+pub(super) struct FileIds {
+    /// Ids that are given, with the service that has them; `None` for checks of the node.
+    given: BTreeMap<CheckId, Option<ServiceId>>,
+    /// Ids that the definitions ask for, with those that they have instead.
+    asked: BTreeMap<(CheckId, Option<ServiceId>), Option<CheckId>>,
+}
+
+impl FileIds {
+    /// A check of the files asks for `id`. One of the node always has it.
+    pub(super) fn ask(&mut self, id: &CheckId, service: Option<&ServiceId>) {
+        self.asked.insert((id.clone(), service.cloned()), None);
+        if service.is_none() {
+            self.given.insert(id.clone(), None);
+        }
+    }
+
+    /// The id that a check of `service` has: the one that it asks for, unless that is another's.
+    /// The definition of a check with another id remembers the one that was asked for.
+    pub(super) fn give(
+        &mut self,
+        core: &Core,
+        service: &ServiceId,
+        asked: CheckId,
+        mut check: CheckDefinition,
+    ) -> Result<(CheckId, CheckDefinition), NameError> {
+        let mut id = asked.clone();
+        if self.is_taken(core, &asked, service) {
+            let key = (asked.clone(), Some(service.clone()));
+            let here = self.asked.get(&key).cloned().flatten();
+            let before = || {
+                let before = core.moved_check(service, &asked);
+                before.filter(|before| !self.is_wanted(before))
+            };
+            id = match here.or_else(before) {
+                Some(known) => known,
+                None => own_id(service, |id| {
+                    self.is_wanted(id) || core.state.check(id).is_some()
+                })?,
+            };
+            self.asked.insert(key, Some(id.clone()));
+            tracing::warn!(%service, "the files ask for check id {asked} more than once: this service's check is {id}");
+            check.id = Some(asked);
+        }
+        self.given.insert(id.clone(), Some(service.clone()));
+        Ok((id, check))
+    }
+
+    /// Whether a check of the files has `id`, or asks for it.
+    fn is_wanted(&self, id: &CheckId) -> bool {
+        let mut asked = self.asked.range((id.clone(), None)..);
+        self.given.contains_key(id) || asked.next().is_some_and(|((asked, _), _)| asked == id)
+    }
+
+    /// Whether `id` belongs to a check of another service or of the node, in these files or over
+    /// HTTP. A check that is there already keeps its id, in whatever order the files come.
+    fn is_taken(&self, core: &Core, id: &CheckId, service: &ServiceId) -> bool {
+        if let Some(owner) = self.given.get(id) {
+            return owner.as_ref() != Some(service);
+        }
+        let Some(present) = core.state.check(id) else {
+            return core.keeping.waits_for_another(id, service);
+        };
+        let owner = &present.check.service_id;
+        let stays = || self.asked.contains_key(&(id.clone(), owner.clone()));
+        owner.as_ref() != Some(service) && (!core.files.defines_check(id) || stays())
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,41 @@
+//! Lines of the log about the services and checks of this node.
+
+use herald_health::Report;
+use herald_types::excerpt::head;
+use herald_types::{CheckId, Service, Status, is_dns_label};
+
+/// Most bytes of a check's output in one line of the log.
+const LOGGED_OUTPUT_BYTES_MAX: usize = 512;
+
+/// `service` has taken the place of `before`, whether by a request or by a file.
+pub(super) fn registered(before: Option<&Service>, service: &Service) {
+    let (id, name) = (&service.id, service.name.as_str());
+    if before.is_none() {
+        tracing::info!(service = %id, name, "service registered");
+    }
+    if before.is_some_and(|before| before.name == service.name) || is_dns_label(name) {
+        return;
+    }
+    let other = name.replace('_', "-");
+    if is_dns_label(&other) {
+        tracing::warn!(
+            service = name,
+            "the service's name is no host name: most software cannot look it up over DNS, but finds it as {other}"
+        );
+    } else {
+        tracing::warn!(
+            service = name,
+            "the service's name is no host name: most software cannot look it up over DNS"
+        );
+    }
+}
+
+/// A check has another status, or is critical from its first result on.
+pub(super) fn turned(id: &CheckId, report: &Report) {
+    let output = head(report.output.trim(), LOGGED_OUTPUT_BYTES_MAX);
+    match report.status {
+        Status::Critical => tracing::warn!(check = %id, output, "check is now critical"),
+        Status::Warning => tracing::info!(check = %id, output, "check is now warning"),
+        Status::Passing => tracing::info!(check = %id, "check is now passing"),
+    }
+}

@@ -1,0 +1,202 @@
+//! Maintenance: a critical check for as long as a node or a service is not to be found.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tokio::time::Instant;
+
+use herald_health::Mechanism;
+use herald_types::{
+    CheckId, NODE_MAINTENANCE, NameError, SERF_HEALTH, SERVICE_DRAIN, SERVICE_MAINTENANCE, Service,
+    ServiceId, Status, maintained_service,
+};
+
+use super::{Core, Timer};
+use crate::definition::CheckDefinition;
+use crate::error::{MaintenanceError, UnknownService};
+use crate::kept::Record;
+
+/// The two ways to keep a service out of the answers. Each has its own check, so neither ends the other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ServiceMaintenance {
+    /// Lasts until an operator ends it.
+    Manual,
+    /// Also ends when the service is registered again over HTTP, but not before `drain_hold_time` if
+    /// address and port stay the same.
+    Drain,
+}
+
+impl ServiceMaintenance {
+    /// Gives the id of the check that stands for it.
+    ///
+    /// # Errors
+    /// The id of the service leaves no room for the prefix.
+    pub fn check_id(self, service: &ServiceId) -> Result<CheckId, NameError> {
+        match self {
+            Self::Manual => format!("{SERVICE_MAINTENANCE}{service}").parse(),
+            Self::Drain => format!("{SERVICE_DRAIN}{service}").parse(),
+        }
+    }
+
+    pub(super) fn check_name(self) -> &'static str {
+        match self {
+            Self::Manual => "Service Maintenance Mode",
+            Self::Drain => "Service Drain",
+        }
+    }
+}
+
+/// The check of a maintenance: its id, and what it is if it is to begin.
+type MaintenanceCheck = (CheckId, Option<CheckDefinition>);
+
+impl Core {
+    /// What is to be kept of [`Core::node_maintenance`].
+    pub(crate) fn plan_node_maintenance(&self, reason: Option<&str>) -> Vec<Record> {
+        self.plan_maintenance(of_node(reason))
+    }
+
+    /// What is to be kept of [`Core::service_maintenance`].
+    pub(crate) fn plan_service_maintenance(
+        &self,
+        id: &ServiceId,
+        kind: ServiceMaintenance,
+        reason: Option<&str>,
+    ) -> Result<Vec<Record>, MaintenanceError> {
+        let service = self.service_of(id)?;
+        Ok(self.plan_maintenance(of_service(service, kind, reason)?))
+    }
+
+    /// Puts the node into maintenance with a reason, which may be empty, or takes it out.
+    pub(crate) fn node_maintenance(&mut self, now: Instant, reason: Option<&str>) {
+        self.maintenance(now, of_node(reason), None);
+    }
+
+    /// Puts a service into maintenance with a reason, which may be empty, or takes it out.
+    pub(crate) fn service_maintenance(
+        &mut self,
+        now: Instant,
+        id: &ServiceId,
+        kind: ServiceMaintenance,
+        reason: Option<&str>,
+    ) -> Result<(), MaintenanceError> {
+        let service = Arc::clone(self.service_of(id)?);
+        self.maintenance(now, of_service(&service, kind, reason)?, Some(&service));
+        Ok(())
+    }
+
+    fn service_of(&self, id: &ServiceId) -> Result<&Arc<Service>, UnknownService> {
+        let service = self.state.service(id);
+        service.ok_or_else(|| UnknownService { id: id.to_string() })
+    }
+
+    fn plan_maintenance(&self, (id, check): MaintenanceCheck) -> Vec<Record> {
+        match (check, self.state.check(&id).is_some()) {
+            (Some(check), false) => vec![Record::Check(id, Arc::new(check))],
+            (None, true) => vec![Record::NoCheck(id)],
+            (Some(_), true) | (None, false) => Vec::new(),
+        }
+    }
+
+    fn maintenance(
+        &mut self,
+        now: Instant,
+        (id, check): MaintenanceCheck,
+        service: Option<&Arc<Service>>,
+    ) {
+        match (check, self.state.check(&id).is_some()) {
+            (Some(check), false) => {
+                tracing::info!(check = %id, reason = %check.notes, "maintenance begins");
+                self.hold_drain(now, &id);
+                self.put_check(now, id, check, service);
+            }
+            // Enabled again, the first reason stays.
+            (Some(_), true) => self.hold_drain(now, &id),
+            (None, true) => self.end_maintenance(id),
+            (None, false) => {}
+        }
+    }
+
+    pub(super) fn end_maintenance(&mut self, id: CheckId) {
+        tracing::info!(check = %id, "maintenance ends");
+        self.remove_check(&id);
+        self.mark_check(id);
+    }
+
+    /// Whether the check `id` is a drain that holds when `new` is registered in place of `old`.
+    pub(super) fn holds_drain(&self, id: &CheckId, old: Option<&Service>, new: &Service) -> bool {
+        old.is_some_and(|old| old.address == new.address && old.port == new.port)
+            && self.is_held(id)
+    }
+
+    pub(super) fn is_held(&self, id: &CheckId) -> bool {
+        self.timers.contains(&Timer::DrainHold(id.clone()))
+    }
+
+    /// Starts the hold anew if the check `id` is a drain.
+    pub(super) fn hold_drain(&mut self, now: Instant, id: &CheckId) {
+        let hold = self.limits.drain_hold_time;
+        if !id.as_str().starts_with(SERVICE_DRAIN) || hold.is_zero() {
+            return;
+        }
+        if self.expiring_drains.remove(id) {
+            // The disk has it as expiring.
+            self.keeping.check(id);
+        }
+        self.timers
+            .set(&Timer::DrainHold(id.clone()), now.checked_add(hold));
+    }
+}
+
+fn of_node(reason: Option<&str>) -> MaintenanceCheck {
+    let id = NODE_MAINTENANCE.parse().expect("the id is short");
+    let check = reason.map(|reason| check("node", "Node Maintenance Mode", reason));
+    (id, check)
+}
+
+fn of_service(
+    service: &Service,
+    kind: ServiceMaintenance,
+    reason: Option<&str>,
+) -> Result<MaintenanceCheck, MaintenanceError> {
+    let id = kind.check_id(&service.id)?;
+    let check = reason.map(|reason| CheckDefinition {
+        service_id: Some(service.id.clone()),
+        ..check("service", kind.check_name(), reason)
+    });
+    Ok((id, check))
+}
+
+fn check(what: &str, name: &str, reason: &str) -> CheckDefinition {
+    let notes = match reason {
+        "" => format!(
+            "Maintenance mode is enabled for this {what}, but no reason was provided. This is a default message."
+        ),
+        given => given.to_owned(),
+    };
+    CheckDefinition {
+        name: name.into(),
+        notes: notes.into(),
+        status: Some(Status::Critical),
+        ..CheckDefinition::new(Mechanism::Maintenance)
+    }
+}
+
+/// Whether a service loses its check `id` when it is registered again with `checks`.
+pub(super) fn ends_at_registration(
+    id: &CheckId,
+    checks: &BTreeMap<CheckId, CheckDefinition>,
+    replace_checks: bool,
+) -> bool {
+    // A registrar that replaces checks knows nothing of an operator's maintenance.
+    let is_replaced = replace_checks && !checks.contains_key(id) && !is_own_check(id);
+    id.as_str().starts_with(SERVICE_DRAIN) || is_replaced
+}
+
+/// Whether only herald itself makes checks of this id: they decide the health of a whole node or
+/// service.
+pub(super) fn is_own_check(id: &CheckId) -> bool {
+    let id = id.as_str().to_ascii_lowercase();
+    id == NODE_MAINTENANCE
+        || maintained_service(&id).is_some()
+        || id.eq_ignore_ascii_case(SERF_HEALTH)
+}

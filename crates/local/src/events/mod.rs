@@ -1,0 +1,134 @@
+//! Events that users send to the agents of a datacenter (`event`, `/v1/event`): which of them this
+//! agent keeps, and how they travel.
+//!
+//! An event is a user event of the LAN pool whose name begins with `consul:event:`; what the user said
+//! is in its payload (`event`). This part keeps the newest that are meant for this agent. How
+//! events spread, and that each comes once, is the business of `gossip`.
+//!
+//! **Invariant**: at most [`KEPT_MAX`] events are kept; what comes from the network is checked
+//! before it is.
+
+mod event;
+mod filters;
+
+use std::sync::Arc;
+
+use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::{broadcast, watch};
+
+use herald_base::task::Tasks;
+use herald_gossip::membership::EVENT_PREFIX;
+use herald_gossip::serf::UserEvent;
+
+use crate::Local;
+
+pub use event::{Event, EventError, OCTETS_MAX, ReceiveError};
+pub use filters::FilterError;
+
+use filters::Filters;
+
+/// Events that are kept at most; a further one takes the place of the oldest.
+pub const KEPT_MAX: usize = 256;
+/// Name of the event that asks agents to run a command. It is handed on, but not kept.
+pub const EXECUTION: &str = "_rexec";
+/// Most of those that wait to be looked at.
+const EXECUTIONS_MAX: usize = 32;
+
+/// Events in the order in which they came, the newest last.
+pub type Recent = Arc<[Arc<Event>]>;
+
+/// The events that this agent has been told. Clones share them.
+#[derive(Clone, Debug)]
+pub struct Events {
+    recent: watch::Receiver<Recent>,
+    executions: broadcast::Sender<Arc<Event>>,
+}
+
+impl Events {
+    /// The events that are kept; changes with each that comes.
+    pub fn recent(&self) -> watch::Receiver<Recent> {
+        self.recent.clone()
+    }
+
+    /// Gives the [`EXECUTION`] events for this agent from now on.
+    pub fn executions(&self) -> broadcast::Receiver<Arc<Event>> {
+        self.executions.subscribe()
+    }
+}
+
+/// Keeps the events among those that `heard` tells, as long as they are for the node and services
+/// of `local`.
+pub fn start(heard: broadcast::Receiver<UserEvent>, local: Local, tasks: &Tasks) -> Events {
+    let (keep, recent) = watch::channel(Recent::from([]));
+    let executions = broadcast::Sender::new(EXECUTIONS_MAX);
+    tasks.spawn(follow(heard, local, keep, executions.clone()));
+    Events { recent, executions }
+}
+
+async fn follow(
+    mut heard: broadcast::Receiver<UserEvent>,
+    local: Local,
+    keep: watch::Sender<Recent>,
+    executions: broadcast::Sender<Arc<Event>>,
+) {
+    loop {
+        match heard.recv().await.map(|told| select(&told, &local)) {
+            // Nobody listens where remote execution is off.
+            Ok(Some(event)) if event.name == EXECUTION => drop(executions.send(event.into())),
+            Ok(Some(event)) => keep.send_modify(|recent| *recent = with(recent, event)),
+            Ok(None) => {}
+            Err(RecvError::Lagged(missed)) => {
+                tracing::warn!(missed, "events came faster than they could be looked at");
+            }
+            Err(RecvError::Closed) => return,
+        }
+    }
+}
+
+/// Gives what was told, if it is an event for this agent.
+fn select(told: &UserEvent, local: &Local) -> Option<Event> {
+    if !told.name.starts_with(EVENT_PREFIX) {
+        return None;
+    }
+    let (event, filters) = receive(told)
+        .inspect_err(|error| tracing::debug!(name = %told.name, "an event is left out: {error}"))
+        .ok()?;
+    let state = local.state();
+    let services = state.services().map(AsRef::as_ref);
+    if !filters.take(local.node_name().as_str(), services) {
+        tracing::debug!(name = %event.name, id = %event.id, "an event is not for this agent");
+        return None;
+    }
+    tracing::debug!(name = %event.name, id = %event.id, "new event");
+    Some(event)
+}
+
+fn receive(told: &UserEvent) -> Result<(Event, Filters), ReceiveError> {
+    let event = Event::receive(told.time, &told.payload)?;
+    let filters = event.filters()?;
+    Ok((event, filters))
+}
+
+/// The newest of `recent`, and `event`.
+fn with(recent: &Recent, event: Event) -> Recent {
+    let surplus = (recent.len() + 1).saturating_sub(KEPT_MAX);
+    let newest = recent.iter().skip(surplus).cloned();
+    newest.chain([Arc::new(event)]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_newest_events_are_kept_in_their_order() {
+        let mut recent = Recent::from([]);
+        for number in 0..KEPT_MAX + 3 {
+            let event = Event::new(&number.to_string(), &[], "", "", "").unwrap();
+            recent = with(&recent, event);
+        }
+        let names: Vec<&str> = recent.iter().map(|event| event.name.as_str()).collect();
+        let expected: Vec<String> = (3..KEPT_MAX + 3).map(|number| number.to_string()).collect();
+        assert_eq!(names, expected);
+    }
+}

@@ -1,0 +1,31 @@
+//! How much there is of this node, as figures.
+
+use prometheus_client::metrics::gauge::Gauge;
+
+use herald_base::metrics::{figures, set_count};
+use herald_types::Status;
+
+use super::core::Core;
+
+figures! {
+    /// Shows how many services and checks this node has.
+    pub(super) struct Gauges {
+        services: Gauge = "local_services", "Services registered at this agent";
+        checks: Gauge = "local_checks", "Checks registered at this agent";
+        by_status: Gauge[status] = "local_checks_by_status",
+            "Checks registered at this agent, by status";
+        pending: Gauge = "local_sync_pending", "Entries that the catalog has yet to be told";
+    }
+}
+
+impl Gauges {
+    pub(super) fn show(&self, core: &mut Core) {
+        set_count(&self.services, core.state().services.len());
+        set_count(&self.checks, core.state().checks.len());
+        for status in [Status::Passing, Status::Warning, Status::Critical] {
+            let gauge = self.by_status.with([status.as_str()]);
+            set_count(&gauge, core.state().count(status));
+        }
+        set_count(&self.pending, core.pending().len());
+    }
+}

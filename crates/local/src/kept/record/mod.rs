@@ -1,0 +1,144 @@
+//! One line of a file: what changes together, with a checksum before it.
+//!
+//! `0a1b2c3d [{"service":{…}},{"check":{…}}]`: eight hexadecimal digits of the CRC-32C of what
+//! follows the space. The text has no line break of its own, so that the lines after a damaged one
+//! are found again.
+
+use std::fmt::Display;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use herald_base::document::{self, Dialect, Fields, Problem, Value};
+use herald_health::Report;
+use herald_types::{CheckId, Service, ServiceId};
+
+use super::super::definition::CheckDefinition;
+use super::shape::{self, Object};
+
+/// One entry that is kept, or is no longer.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Record {
+    /// A service, without its checks.
+    Service(Arc<Service>),
+    /// A check, whose definition has no id.
+    Check(CheckId, Arc<CheckDefinition>),
+    /// A service is gone, and its checks with it.
+    NoService(ServiceId),
+    /// A check is gone.
+    NoCheck(CheckId),
+    /// What a check said last.
+    State(CheckId, SavedHealth),
+    /// It is not known any more.
+    NoState(CheckId),
+}
+
+/// What is known of a check's health.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct SavedHealth {
+    pub(crate) report: Report,
+    /// Since the epoch, on the wall clock: until when a TTL check need not report again.
+    pub(crate) until: Option<Duration>,
+}
+
+/// A line of the journal is damaged.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LineError {
+    #[error("it does not say what the file is")]
+    Header,
+    #[error("it is no list of known records")]
+    Unknown,
+    #[error("its checksum is not that of its text")]
+    Checksum,
+    #[error("it is not understood: {0}")]
+    Json(#[from] serde_json::Error),
+    #[error("it has a value that cannot be: {0}")]
+    Value(#[from] Problem),
+}
+
+/// Appends the line of `records`.
+pub(super) fn write(records: &[Record], line: &mut Vec<u8>) {
+    let mut text = Vec::with_capacity(512);
+    text.push(b'[');
+    for record in records {
+        Object::write(&mut text, |out| record.write(out));
+        text.push(b',');
+    }
+    text.pop_if(|last| *last == b',');
+    text.push(b']');
+    line.extend_from_slice(format!("{:08x} ", crc32c::crc32c(&text)).as_bytes());
+    line.extend_from_slice(&text);
+    line.push(b'\n');
+}
+
+/// Reads a line, without its end.
+pub(super) fn read(line: &[u8]) -> Result<Vec<Record>, LineError> {
+    let (sum, rest) = line.split_at_checked(8).ok_or(LineError::Checksum)?;
+    let text = rest.strip_prefix(b" ").ok_or(LineError::Checksum)?;
+    let sum = str::from_utf8(sum).ok();
+    let sum = sum.and_then(|sum| u32::from_str_radix(sum, 16).ok());
+    if sum != Some(crc32c::crc32c(text)) {
+        return Err(LineError::Checksum);
+    }
+    let Value::List(items) = document::json::parse(text, usize::MAX)?.value else {
+        return Err(LineError::Unknown);
+    };
+    let records = items.into_iter().map(|item| {
+        let read = document::read(item, Dialect::Journal, Record::read);
+        let (record, _) = read.map_err(|mut problems| problems.remove(0))?;
+        record.ok_or(LineError::Unknown)
+    });
+    records.collect()
+}
+
+impl Record {
+    fn write(&self, out: &mut Object<'_>) {
+        match self {
+            Self::Service(it) => {
+                Object::write(out.key("service"), |out| shape::write_service(it, out));
+            }
+            Self::Check(id, it) => {
+                Object::write(out.key("check"), |out| shape::write_check(id, it, out));
+            }
+            Self::State(id, health) => Object::write(out.key("state"), |out| {
+                out.required("id", id.as_str());
+                out.required("status", health.report.status.as_str());
+                out.required("output", &health.report.output);
+                out.optional("until", &health.until);
+            }),
+            Self::NoService(id) => out.required("no_service", id.as_str()),
+            Self::NoCheck(id) => out.required("no_check", id.as_str()),
+            Self::NoState(id) => out.required("no_state", id.as_str()),
+        }
+    }
+
+    fn read(fields: &mut Fields<'_>) -> Option<Self> {
+        if let Some(mut field) = fields.take("service") {
+            let service = field.object(shape::read_service)?;
+            return Some(Self::Service(field.accept(service)?.into()));
+        }
+        if let Some(mut field) = fields.take("check") {
+            let check = field.object(shape::read_check)?;
+            let (id, check) = field.accept(check)?;
+            return Some(Self::Check(id, check.into()));
+        }
+        let state = fields.object("state", |fields| {
+            let (id, status) = (parsed(fields, "id")?, parsed(fields, "status")?);
+            let output = fields.get::<String>("output").into();
+            let (report, until) = (Report { status, output }, fields.get("until"));
+            Some(Self::State(id, SavedHealth { report, until }))
+        });
+        state
+            .flatten()
+            .or_else(|| parsed(fields, "no_service").map(Self::NoService))
+            .or_else(|| parsed(fields, "no_check").map(Self::NoCheck))
+            .or_else(|| parsed(fields, "no_state").map(Self::NoState))
+    }
+}
+
+fn parsed<T: FromStr<Err: Display>>(fields: &mut Fields<'_>, name: &'static str) -> Option<T> {
+    fields.take(name)?.parse("a string", str::parse)
+}
+
+#[cfg(test)]
+mod tests;

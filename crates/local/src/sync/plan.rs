@@ -1,0 +1,83 @@
+//! Turns what the catalog has yet to be told into operations.
+
+use std::collections::BTreeMap;
+
+use herald_store::catalog::{Deregistration, Operation, Registration};
+use herald_types::{Check, Node, Service, ServiceId};
+
+use crate::pending::DirtyEntries;
+use crate::state::LocalState;
+
+/// The operations that bring the pending entries in line with `state`. A service and its checks
+/// form one registration, since it must never be answered without them. Checks of services that are in
+/// place go before new services, which may have taken over their ids.
+///
+/// Checks are removed last. A client agent sends the operations one by one, and an instance that a critical
+/// check kept out would else be answered in between, as it was before its change or removal.
+pub(super) fn operations(
+    node: &Node,
+    state: &LocalState,
+    pending: &DirtyEntries,
+) -> Vec<Operation> {
+    let mut operations = Vec::with_capacity(pending.len() + 1);
+    if pending.node {
+        operations.push(register(node, false, None, Vec::new()));
+    }
+    let mut checks: BTreeMap<Option<&ServiceId>, Vec<Check>> = BTreeMap::new();
+    let mut removals = Vec::new();
+    for id in &pending.checks {
+        match state.check(id) {
+            Some(local) => {
+                let owner = local.check.service_id.as_ref();
+                checks.entry(owner).or_default().push(local.check.clone());
+            }
+            None => removals.push(Operation::Deregister(Deregistration::Check(
+                node.name.clone(),
+                id.clone(),
+            ))),
+        }
+    }
+    let mut services = Vec::with_capacity(pending.services.len());
+    for id in &pending.services {
+        services.push(match state.service(id) {
+            Some(service) => {
+                let own = checks.remove(&Some(id)).unwrap_or_default();
+                register(node, true, Some(Service::clone(service)), own)
+            }
+            None => Operation::Deregister(Deregistration::Service(node.name.clone(), id.clone())),
+        });
+    }
+    operations.extend(
+        checks
+            .into_values()
+            .map(|checks| register(node, true, None, checks)),
+    );
+    operations.append(&mut services);
+    operations.append(&mut removals);
+    operations
+}
+
+/// Gives one operation for each check that `operation` registers together with something else.
+pub(super) fn checks_alone(operation: &Operation) -> Vec<Operation> {
+    match operation {
+        Operation::Register(all) if all.service.is_some() || all.checks.len() > 1 => {
+            let alone = |check: &Check| register(&all.node, true, None, vec![check.clone()]);
+            all.checks.iter().map(alone).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
+fn register(
+    node: &Node,
+    skip_node_update: bool,
+    service: Option<Service>,
+    checks: Vec<Check>,
+) -> Operation {
+    Operation::Register(Box::new(Registration {
+        node: node.clone(),
+        skip_node_update,
+        service,
+        checks,
+    }))
+}

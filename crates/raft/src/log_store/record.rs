@@ -1,0 +1,367 @@
+//! How the log looks on disk, octet by octet: nothing here depends on how openraft
+//! serialises its types, so that an update of it cannot change the format.
+//!
+//! All integers are big-endian. A value ends with the crc32c of its key and of all octets before
+//! it, so that a value under another's key is noticed too. Entries are kept by index:
+//!
+//! ```text
+//! format u16, term u64, leader u128, kind u8, body, crc32c u32
+//!   kind 0  blank, no body
+//!   kind 1  command: its stored form, as it is
+//!   kind 2  servers: count u16 of sets of voters, each {count u16, ids u128};
+//!           count u16 of servers, each {id u128, name {length u16, UTF-8}, address}
+//! address  {4, octets, port u16} or {6, octets, flow u32, scope u32, port u16}
+//! ```
+//!
+//! Facts are kept by name: `{body, crc32c u32}`, the body made here as well.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
+
+use bytes::Bytes;
+use openraft::impls::leader_id_adv::LeaderId;
+use openraft::{EntryPayload, Membership};
+
+use crate::types::{Entry, LogId, Peer, Proposal, ServerId, Vote};
+
+/// The one format of entries that there is.
+pub(super) const FORMAT: u16 = 1;
+
+const BLANK: u8 = 0;
+const COMMAND: u8 = 1;
+const SERVERS: u8 = 2;
+const CHECKSUM_OCTETS: usize = 4;
+
+/// Failure to encode or decode a value of the log.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum RecordError {
+    /// The octets are not those that were written.
+    #[error("checksum is {found:08x}, octets give {computed:08x}")]
+    Checksum {
+        /// What stands behind the octets.
+        found: u32,
+        /// What the octets give.
+        computed: u32,
+    },
+    /// It ends too early.
+    #[error("it ends after {0} octets")]
+    Short(usize),
+    /// It goes on where it should end.
+    #[error("{0} octets follow its end")]
+    Long(usize),
+    /// A later build wrote it.
+    #[error("format is {0}, this build knows {FORMAT}")]
+    Format(u16),
+    /// A field has a value that was never written.
+    #[error("{field} is {value}")]
+    Field {
+        /// Which.
+        field: &'static str,
+        /// What it holds.
+        value: String,
+    },
+    /// The servers do not make a membership.
+    #[error("servers: {0}")]
+    Servers(String),
+    /// Servers that are too many, or a name too long, to be written.
+    #[error("{field} is {length} long, at most 65535 can be written")]
+    TooLong {
+        /// Which.
+        field: &'static str,
+        /// Its length.
+        length: usize,
+    },
+}
+
+/// How many octets an entry takes in memory and on disk, near enough for bounds.
+pub(super) fn weight(entry: &Entry) -> usize {
+    let body = match &entry.payload {
+        EntryPayload::Blank => 0,
+        EntryPayload::Normal(proposal) => proposal.0.len(),
+        EntryPayload::Membership(servers) => servers.nodes().count() * 128,
+    };
+    body + 96
+}
+
+/// The octets of `entry`, its index apart.
+///
+/// # Errors
+/// [`RecordError::TooLong`].
+pub(super) fn encode_entry(entry: &Entry) -> Result<Vec<u8>, RecordError> {
+    let mut octets = Vec::with_capacity(weight(entry));
+    octets.extend(FORMAT.to_be_bytes());
+    entry.log_id.leader_id.put(&mut octets);
+    match &entry.payload {
+        EntryPayload::Blank => octets.push(BLANK),
+        EntryPayload::Normal(proposal) => {
+            octets.push(COMMAND);
+            octets.extend_from_slice(&proposal.0);
+        }
+        EntryPayload::Membership(servers) => {
+            octets.push(SERVERS);
+            encode_servers(servers, &mut octets)?;
+        }
+    }
+    Ok(seal(&entry.log_id.index.to_be_bytes(), octets))
+}
+
+/// The entry at `index`.
+///
+/// # Errors
+/// [`RecordError`]: these are not the octets of that entry.
+pub(super) fn decode_entry(index: u64, octets: &[u8]) -> Result<Entry, RecordError> {
+    let mut body = Fields::new(unseal(&index.to_be_bytes(), octets)?);
+    match body.field::<u16>()? {
+        FORMAT => {}
+        found => return Err(RecordError::Format(found)),
+    }
+    let leader_id = body.field()?;
+    let payload = match body.field::<u8>()? {
+        BLANK => EntryPayload::Blank,
+        COMMAND => EntryPayload::Normal(Proposal(body.field()?)),
+        SERVERS => EntryPayload::Membership(decode_servers(&mut body)?),
+        kind => return Err(field("kind", &kind)),
+    };
+    body.end()?;
+    let log_id = LogId::new(leader_id, index);
+    Ok(Entry { log_id, payload })
+}
+
+/// Gives the octets of one value.
+pub(super) fn encode(value: &impl Field) -> Vec<u8> {
+    let mut octets = Vec::with_capacity(32);
+    value.put(&mut octets);
+    octets
+}
+
+/// Reads the value that [`encode`] wrote.
+///
+/// # Errors
+/// [`RecordError`].
+pub(super) fn decode<T: Field>(octets: &[u8]) -> Result<T, RecordError> {
+    let mut body = Fields::new(octets);
+    let value = body.field()?;
+    body.end().map(|()| value)
+}
+
+/// A value with a fixed form in the log's file.
+pub(super) trait Field: Sized {
+    fn put(&self, octets: &mut Vec<u8>);
+
+    fn take(body: &mut Fields<'_>) -> Result<Self, RecordError>;
+}
+
+macro_rules! big_endian {
+    ($($type:ty),*) => {$(
+        impl Field for $type {
+            fn put(&self, octets: &mut Vec<u8>) {
+                octets.extend(self.to_be_bytes());
+            }
+
+            fn take(body: &mut Fields<'_>) -> Result<Self, RecordError> {
+                body.array().map(Self::from_be_bytes)
+            }
+        }
+    )*};
+}
+
+big_endian!(u8, u16, u32, u64, u128);
+
+/// Gives a struct the form of these fields, one after the other.
+macro_rules! in_order {
+    ($type:ty: $($field:tt),*) => {
+        impl Field for $type {
+            fn put(&self, octets: &mut Vec<u8>) {
+                $(Field::put(&self.$field, octets);)*
+            }
+
+            fn take(body: &mut Fields<'_>) -> Result<Self, RecordError> {
+                Ok(Self { $($field: body.field()?),* })
+            }
+        }
+    };
+}
+
+in_order!(ServerId: 0);
+in_order!(LeaderId<u64, ServerId>: term, node_id);
+in_order!(LogId: leader_id, index);
+in_order!(Vote: leader_id, committed);
+
+/// The only flag is that of a vote.
+impl Field for bool {
+    fn put(&self, octets: &mut Vec<u8>) {
+        octets.push(u8::from(*self));
+    }
+
+    fn take(body: &mut Fields<'_>) -> Result<Self, RecordError> {
+        match body.field::<u8>()? {
+            0 => Ok(false),
+            1 => Ok(true),
+            other => Err(field("committed", &other)),
+        }
+    }
+}
+
+/// All octets up to the end of the value.
+impl Field for Bytes {
+    fn put(&self, octets: &mut Vec<u8>) {
+        octets.extend_from_slice(self);
+    }
+
+    fn take(body: &mut Fields<'_>) -> Result<Self, RecordError> {
+        Ok(Self::copy_from_slice(std::mem::take(&mut body.rest)))
+    }
+}
+
+/// `body` and its checksum, as it is kept under `key`.
+pub(super) fn seal(key: &[u8], mut body: Vec<u8>) -> Vec<u8> {
+    let checksum = checksum(key, &body);
+    body.extend(checksum.to_be_bytes());
+    body
+}
+
+/// What [`seal`] was given.
+///
+/// # Errors
+/// [`RecordError::Short`] and [`RecordError::Checksum`].
+pub(super) fn unseal<'a>(key: &[u8], octets: &'a [u8]) -> Result<&'a [u8], RecordError> {
+    let short = RecordError::Short(octets.len());
+    let Some((body, found)) = octets.split_last_chunk::<CHECKSUM_OCTETS>() else {
+        return Err(short);
+    };
+    let (found, computed) = (u32::from_be_bytes(*found), checksum(key, body));
+    if found == computed {
+        Ok(body)
+    } else {
+        Err(RecordError::Checksum { found, computed })
+    }
+}
+
+fn checksum(key: &[u8], body: &[u8]) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(key), body)
+}
+
+pub(super) fn field(field: &'static str, value: &impl ToString) -> RecordError {
+    let value = value.to_string();
+    RecordError::Field { field, value }
+}
+
+fn encode_servers(
+    servers: &Membership<ServerId, Peer>,
+    octets: &mut Vec<u8>,
+) -> Result<(), RecordError> {
+    let sets = servers.get_joint_config();
+    encode_length("the number of sets of voters", sets.len(), octets)?;
+    for set in sets {
+        encode_length("the number of voters", set.len(), octets)?;
+        octets.extend(set.iter().flat_map(|id| id.0.to_be_bytes()));
+    }
+    encode_length("the number of servers", servers.nodes().count(), octets)?;
+    for (id, peer) in servers.nodes() {
+        octets.extend(id.0.to_be_bytes());
+        encode_length("the name of a server", peer.name.len(), octets)?;
+        octets.extend_from_slice(peer.name.as_bytes());
+        encode_address(peer.address, octets);
+    }
+    Ok(())
+}
+
+fn encode_length(
+    field: &'static str,
+    length: usize,
+    octets: &mut Vec<u8>,
+) -> Result<(), RecordError> {
+    let short = u16::try_from(length).map_err(|_| RecordError::TooLong { field, length })?;
+    octets.extend(short.to_be_bytes());
+    Ok(())
+}
+
+fn encode_address(address: SocketAddr, octets: &mut Vec<u8>) {
+    match address {
+        SocketAddr::V4(address) => {
+            octets.push(4);
+            octets.extend(address.ip().octets());
+        }
+        SocketAddr::V6(address) => {
+            octets.push(6);
+            octets.extend(address.ip().octets());
+            address.flowinfo().put(octets);
+            address.scope_id().put(octets);
+        }
+    }
+    address.port().put(octets);
+}
+
+fn decode_servers(body: &mut Fields<'_>) -> Result<Membership<ServerId, Peer>, RecordError> {
+    let mut sets = Vec::new();
+    for _ in 0..body.field::<u16>()? {
+        let voters = (0..body.field::<u16>()?).map(|_| body.field());
+        sets.push(voters.collect::<Result<_, _>>()?);
+    }
+    let mut peers = BTreeMap::new();
+    for _ in 0..body.field::<u16>()? {
+        let id = body.field()?;
+        let length = usize::from(body.field::<u16>()?);
+        let name = std::str::from_utf8(body.take(length)?);
+        let name = name.map_err(|error| field("the name of a server", &error))?;
+        let name = name.to_owned();
+        let address = decode_address(body)?;
+        peers.insert(id, Peer { name, address });
+    }
+    Membership::new(sets, peers).map_err(|error| RecordError::Servers(error.to_string()))
+}
+
+fn decode_address(body: &mut Fields<'_>) -> Result<SocketAddr, RecordError> {
+    match body.field::<u8>()? {
+        4 => {
+            let ip = Ipv4Addr::from(body.array::<4>()?);
+            Ok(SocketAddr::from((ip, body.field::<u16>()?)))
+        }
+        6 => {
+            let ip = Ipv6Addr::from(body.array::<16>()?);
+            let (flow, scope) = (body.field::<u32>()?, body.field::<u32>()?);
+            Ok(SocketAddrV6::new(ip, body.field::<u16>()?, flow, scope).into())
+        }
+        family => Err(field("the family of an address", &family)),
+    }
+}
+
+/// Reads one field after the other; nothing is taken on trust.
+pub(super) struct Fields<'a> {
+    rest: &'a [u8],
+    octets: usize,
+}
+
+impl<'a> Fields<'a> {
+    fn new(octets: &'a [u8]) -> Self {
+        Self {
+            rest: octets,
+            octets: octets.len(),
+        }
+    }
+
+    fn take(&mut self, length: usize) -> Result<&'a [u8], RecordError> {
+        let short = RecordError::Short(self.octets);
+        let (field, rest) = self.rest.split_at_checked(length).ok_or(short)?;
+        self.rest = rest;
+        Ok(field)
+    }
+
+    fn array<const LENGTH: usize>(&mut self) -> Result<[u8; LENGTH], RecordError> {
+        let short = RecordError::Short(self.octets);
+        let (field, rest) = self.rest.split_first_chunk::<LENGTH>().ok_or(short)?;
+        self.rest = rest;
+        Ok(*field)
+    }
+
+    fn field<T: Field>(&mut self) -> Result<T, RecordError> {
+        T::take(self)
+    }
+
+    fn end(&self) -> Result<(), RecordError> {
+        match self.rest.len() {
+            0 => Ok(()),
+            octets => Err(RecordError::Long(octets)),
+        }
+    }
+}

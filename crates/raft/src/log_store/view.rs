@@ -1,0 +1,61 @@
+//! The file of the log at one instant, for reads of entries that have left memory.
+
+use std::io;
+use std::ops::Range;
+use std::path::PathBuf;
+
+use redb::{ReadTransaction, TableDefinition};
+
+use crate::types::Entry;
+
+use super::error::{guarded, named};
+use super::record::{decode_entry, weight};
+
+pub(super) const ENTRIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("entries");
+
+/// The file as it was at one instant.
+pub(super) struct View {
+    pub(super) transaction: ReadTransaction,
+    pub(super) path: PathBuf,
+}
+
+impl View {
+    /// The entries of `range`, from its start; at least one, and not more than `octets_max` unless
+    /// the first is longer.
+    ///
+    /// # Errors
+    /// The disk fails; an entry is damaged, or is not there.
+    pub(super) fn entries(&self, range: Range<u64>, octets_max: usize) -> io::Result<Vec<Entry>> {
+        guarded(|| self.read(range, octets_max)).map_err(|error| named(&self.path, &error))
+    }
+
+    fn read(&self, range: Range<u64>, octets_max: usize) -> Result<Vec<Entry>, redb::Error> {
+        let table = self.transaction.open_table(ENTRIES)?;
+        let mut entries = Vec::new();
+        let (mut expected, mut octets) = (range.start, 0);
+        for row in table.range(range.clone())? {
+            let (index, value) = row?;
+            let index = index.value();
+            if index != expected {
+                return Err(not_readable(expected, "it is not there"));
+            }
+            let entry = decode_entry(index, value.value());
+            let entry = entry.map_err(|error| not_readable(index, &error.to_string()))?;
+            octets += weight(&entry);
+            if octets > octets_max && !entries.is_empty() {
+                return Ok(entries);
+            }
+            entries.push(entry);
+            expected += 1;
+        }
+        if expected < range.end {
+            return Err(not_readable(expected, "it is not there"));
+        }
+        Ok(entries)
+    }
+}
+
+fn not_readable(index: u64, reason: &str) -> redb::Error {
+    let text = format!("entry {index} is damaged: {reason}");
+    io::Error::new(io::ErrorKind::InvalidData, text).into()
+}

@@ -1,0 +1,79 @@
+//! Figures of what servers say to each other.
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+
+use herald_base::metrics::{GaugeGuard, Metrics, figures};
+
+use super::message::Purpose;
+
+/// Why a connection of a server, or of a stranger, is closed before anything is answered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub(super) enum Refusal {
+    /// Nothing came in time.
+    Silent,
+    /// It went away.
+    Gone,
+    /// What came is no first message.
+    Garbage,
+    /// There are as many as there may be.
+    Crowded,
+    /// It speaks another version.
+    Version,
+    /// It takes this server for another one.
+    Target,
+    /// It is in another cluster, or in none.
+    Cluster,
+}
+
+figures! {
+    /// Counts the connections and requests between servers.
+    pub(super) struct Counts {
+        pub(super) dials_failed: Counter = "raft_dials_failed",
+            "Connections to servers that did not come about";
+        pub(super) violations: Counter = "raft_violations",
+            "Connections of servers closed because a message made no sense";
+        refused: Counter[reason] = "raft_hellos_refused",
+            "Connections of servers closed before anything was answered, by reason";
+        open: Gauge[purpose] = "raft_connections",
+            "Open connections with servers, both directions, by purpose";
+        sent: Counter[kind] = "raft_requests_sent", "Requests to servers, by kind";
+        octets_sent: Counter[kind] = "raft_requests_sent_octets",
+            "Octets of requests to servers, by kind";
+        received: Counter[kind] = "raft_requests_received", "Requests of servers, by kind";
+        octets_received: Counter[kind] = "raft_requests_received_octets",
+            "Octets of requests of servers, by kind";
+    }
+}
+
+impl Counts {
+    /// Finds the counters of `metrics`; the first call registers them.
+    pub(super) fn of(metrics: &Metrics) -> Self {
+        metrics.set(Self::new)
+    }
+
+    pub(super) fn refused(&self, refusal: Refusal) {
+        self.refused.with([refusal.into()]).inc();
+    }
+
+    pub(super) fn sent(&self, kind: &'static str, octets: usize) {
+        self.sent.with([kind]).inc();
+        self.octets_sent.with([kind]).inc_by(octets as u64);
+    }
+
+    pub(super) fn received(&self, kind: &'static str, octets: usize) {
+        self.received.with([kind]).inc();
+        self.octets_received.with([kind]).inc_by(octets as u64);
+    }
+
+    /// Counts a connection as open until the result is dropped.
+    pub(super) fn open(&self, purpose: Purpose) -> GaugeGuard {
+        GaugeGuard::new(&self.open.with([purpose.as_str()]))
+    }
+
+    #[cfg(test)]
+    pub(super) fn refusals(&self, refusal: Refusal) -> u64 {
+        self.refused.with([refusal.into()]).get()
+    }
+}

@@ -1,0 +1,24 @@
+//! Failures of a request, as openraft takes them.
+
+use openraft::errors::{NetworkError, RPCError, Unreachable};
+
+use super::message::Response;
+use crate::types::Types;
+
+pub(super) type Failure = RPCError<Types>;
+
+pub(super) fn unreachable(error: impl std::fmt::Display) -> Failure {
+    RPCError::Unreachable(Unreachable::from_string(error.to_string()))
+}
+
+pub(super) fn unexpected(response: &Response) -> Failure {
+    match response {
+        Response::Failed(text) => unreachable(text),
+        _ => broken("the answer is one to another question"),
+    }
+}
+
+/// openraft retries at once after this failure, and waits if there is no connection then.
+pub(super) fn broken(error: impl std::fmt::Display) -> Failure {
+    RPCError::Network(NetworkError::from_string(error.to_string()))
+}

@@ -1,0 +1,99 @@
+//! Proof that a server belongs to a cluster, without either side telling the cluster's id.
+//!
+//! The caller sends random octets, the server answers with what it says of itself and an
+//! HMAC-SHA-256 (RFC 2104) over both, whose key is the cluster's id.
+//!
+//! **Invariant**: a proof holds for one call, one server and one address. An attacker that relays a
+//! challenge to the true server gets a proof for that server's own address, which is useless
+//! elsewhere.
+
+use std::io;
+
+use rand::RngExt;
+use ring::hmac;
+use serde::{Deserialize, Serialize};
+
+use crate::peer::Introduction;
+use crate::types::ServerId;
+
+/// Tells these proofs from anything else that may be signed with the same key one day.
+const CONTEXT: &str = "herald server identity 1";
+
+/// Random octets of the caller, so that no older proof will do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(super) struct Challenge([u8; 32]);
+
+/// The answer to a [`Challenge`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Proof([u8; 32]);
+
+impl Challenge {
+    pub(super) fn random() -> Self {
+        Self(rand::rng().random())
+    }
+
+    fn message(self, id: ServerId, introduction: &Introduction) -> io::Result<Vec<u8>> {
+        postcard::to_stdvec(&(CONTEXT, self, id, introduction)).map_err(io::Error::other)
+    }
+
+    /// Proves that server `id` knows `cluster`, and that it says this of itself.
+    ///
+    /// # Errors
+    /// It cannot be encoded.
+    pub(super) fn sign(
+        self,
+        cluster: u128,
+        id: ServerId,
+        introduction: &Introduction,
+    ) -> io::Result<Proof> {
+        let tag = hmac::sign(&key(cluster), &self.message(id, introduction)?);
+        let tag = tag.as_ref().try_into().map_err(io::Error::other)?;
+        Ok(Proof(tag))
+    }
+
+    /// Whether `proof` is that of server `id` in `cluster`, for what it says of itself.
+    pub(super) fn confirms(
+        self,
+        proof: &Proof,
+        cluster: u128,
+        id: ServerId,
+        introduction: &Introduction,
+    ) -> bool {
+        let message = self.message(id, introduction);
+        message.is_ok_and(|message| hmac::verify(&key(cluster), &message, &proof.0).is_ok())
+    }
+}
+
+fn key(cluster: u128) -> hmac::Key {
+    hmac::Key::new(hmac::HMAC_SHA256, &cluster.to_be_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Peer;
+
+    #[test]
+    fn a_proof_holds_for_one_call_one_cluster_one_server_and_what_it_says() {
+        let said = |name: &str, last, leaving| Introduction {
+            peer: Peer {
+                name: name.to_owned(),
+                address: ([10, 0, 0, last], 8300).into(),
+            },
+            leaving,
+        };
+        let (challenge, id, own) = (Challenge::random(), ServerId(3), said("s3", 3, false));
+        let proof = challenge.sign(77, id, &own).unwrap();
+        assert!(challenge.confirms(&proof, 77, id, &own));
+        assert!(!Challenge::random().confirms(&proof, 77, id, &own));
+        assert!(!challenge.confirms(&proof, 78, id, &own));
+        assert!(!challenge.confirms(&proof, 77, ServerId(4), &own));
+        for other in [
+            said("s4", 3, false),
+            said("s3", 4, false),
+            said("s3", 3, true),
+        ] {
+            assert!(!challenge.confirms(&proof, 77, id, &other), "{other:?}");
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! Receives snapshots, one after the other, in the order of the messages.
+//!
+//! **Invariant**: what is not whole leaves nothing behind, and nothing is installed whose octets are
+//! not those that were sent.
+
+use std::io::{self, Write};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use super::message::{Envelope, Octets, Request, Response};
+use crate::peer::Answers;
+use crate::snapshots::{Image, PartialSnapshot};
+use crate::types::{ServerId, SnapshotMeta, Vote};
+
+/// Longest wait for the next part of a snapshot that has begun: it keeps others from being received.
+const PART_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Any failure to receive; the sender gets its text.
+type Failure = Box<dyn std::error::Error + Send + Sync>;
+
+/// Receives what one connection sends.
+pub(super) struct Receiver {
+    pub(super) answers: Arc<dyn Answers>,
+    pub(super) from: ServerId,
+    /// The cluster that this server enters with its first snapshot.
+    pub(super) joining: Option<u128>,
+}
+
+impl Receiver {
+    /// Receives until the connection ends.
+    pub(super) async fn receive(
+        self,
+        mut requests: mpsc::Receiver<Envelope<Request>>,
+        responses: mpsc::Sender<Envelope<Response>>,
+    ) {
+        let mut partial = None;
+        while let Some(Envelope { number, body }) = self.next(&mut requests, &mut partial).await {
+            let received = match body {
+                Request::SnapshotBegin => self.begin(&mut partial),
+                Request::SnapshotPart(octets) => add(&mut partial, octets).await,
+                Request::SnapshotEnd {
+                    vote,
+                    meta,
+                    octets,
+                    checksum,
+                } => {
+                    let whole = (octets, checksum);
+                    self.end(partial.take(), vote, meta, whole).await
+                }
+                _ => Err("no part of a snapshot".into()),
+            };
+            let body = received.unwrap_or_else(|text| {
+                if partial.take().is_some() {
+                    tracing::warn!("the snapshot of the leader cannot be received: {text}");
+                }
+                Response::Failed(text.to_string())
+            });
+            if responses.send(Envelope { number, body }).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// What comes next; what has begun goes if that takes too long.
+    async fn next(
+        &self,
+        requests: &mut mpsc::Receiver<Envelope<Request>>,
+        partial: &mut Option<Partial>,
+    ) -> Option<Envelope<Request>> {
+        if partial.is_some() {
+            if let Ok(next) = timeout(PART_TIMEOUT, requests.recv()).await {
+                return next;
+            }
+            tracing::warn!("no more of the leader's snapshot came in {PART_TIMEOUT:?}");
+            *partial = None;
+        }
+        requests.recv().await
+    }
+
+    fn begin(&self, partial: &mut Option<Partial>) -> Result<Response, Failure> {
+        // One that was given up makes room first.
+        *partial = None;
+        *partial = Some(Partial {
+            incoming: self.answers.incoming(self.from)?,
+            octets: 0,
+            checksum: 0,
+        });
+        Ok(Response::SnapshotPart)
+    }
+
+    async fn end(
+        &self,
+        partial: Option<Partial>,
+        vote: Vote,
+        meta: SnapshotMeta,
+        whole: (u64, u32),
+    ) -> Result<Response, Failure> {
+        let partial = partial.ok_or("an end before the beginning")?;
+        let have = (partial.octets, partial.checksum);
+        if have != whole {
+            let text = format!(
+                "{} octets with checksum {:08x} came of {} with {:08x}",
+                have.0, have.1, whole.0, whole.1
+            );
+            return Err(text.into());
+        }
+        let image: Image = spawn_blocking(move || partial.incoming.finish()).await??;
+        let installed = self.answers.install(vote, meta, image).await?;
+        if let Some(cluster) = self.joining.filter(|_| installed.vote == vote) {
+            self.answers.enter(cluster).await?;
+        }
+        Ok(Response::SnapshotEnd(installed))
+    }
+}
+
+/// A snapshot of which more is to come.
+struct Partial {
+    incoming: PartialSnapshot,
+    octets: u64,
+    checksum: u32,
+}
+
+async fn add(partial: &mut Option<Partial>, octets: Octets) -> Result<Response, Failure> {
+    let mut taken = partial.take().ok_or("a part before the beginning")?;
+    let write = move || {
+        let Octets(octets) = octets;
+        taken.incoming.write_all(&octets)?;
+        taken.octets += octets.len() as u64;
+        taken.checksum = crc32c::crc32c_append(taken.checksum, &octets);
+        io::Result::Ok(taken)
+    };
+    *partial = Some(spawn_blocking(write).await??);
+    Ok(Response::SnapshotPart)
+}

@@ -1,0 +1,116 @@
+//! Decides when this server has lost the leader: see [`Status::leader_lost`].
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use herald_types::Index;
+
+use crate::core::timers::Timers;
+use crate::status::{Role, Status};
+
+/// Time for which a follower may apply nothing although more is committed. Installing a large
+/// snapshot takes seconds.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Tells an election, which reads wait out, from a server that no longer sees the cluster's writes.
+#[derive(Debug)]
+pub(super) struct LossDetector {
+    /// Time without a leader that still counts as an election.
+    grace: Duration,
+    had_leader: bool,
+    leaderless_since: Option<Instant>,
+    applied: Index,
+    stalled_since: Option<Instant>,
+}
+
+impl LossDetector {
+    pub(super) fn new(timers: Timers) -> Self {
+        Self {
+            // A follower misses its leader after `silence`, when an election is already under way.
+            // This leaves room for two more rounds of it.
+            grace: timers.silence + timers.heartbeat,
+            had_leader: false,
+            leaderless_since: None,
+            applied: Index::ZERO,
+            stalled_since: None,
+        }
+    }
+
+    /// Takes the status at `now`, and returns whether the leader is lost.
+    pub(super) fn update(&mut self, status: &Status, now: Instant) -> bool {
+        // A server that starts has lost nothing: its reads wait for the first leader.
+        self.had_leader |= status.leader.is_some();
+        let is_leaderless = self.had_leader && status.leader.is_none();
+        // Heartbeats may arrive while entries do not, or cannot be applied.
+        let has_advanced = std::mem::replace(&mut self.applied, status.applied) != status.applied;
+        let is_stalled = !status.leads() && status.applied < status.committed && !has_advanced;
+        let lasts = |since: &mut Option<Instant>, holds: bool, limit| {
+            *since = holds.then(|| since.unwrap_or(now));
+            since.is_some_and(|since| now >= since + limit)
+        };
+        let is_cut_off = lasts(&mut self.leaderless_since, is_leaderless, self.grace);
+        let is_stuck = lasts(&mut self.stalled_since, is_stalled, STALL_TIMEOUT);
+        is_cut_off || is_stuck || status.role == Role::Stopped
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ServerId;
+    use herald_base::clock;
+
+    /// Feeds a detector `(milliseconds, has a leader, applied, committed)`, and gives its verdicts.
+    fn verdicts<const N: usize>(steps: [(u64, bool, u64, u64); N]) -> [bool; N] {
+        let (mut detector, start) = (LossDetector::new(Timers::new(1)), clock::now());
+        steps.map(|(millis, has_leader, applied, committed)| {
+            let status = Status {
+                leader: has_leader.then_some(ServerId(1)),
+                applied: Index(applied),
+                committed: Index(committed),
+                ..Status::default()
+            };
+            detector.update(&status, start + Duration::from_millis(millis))
+        })
+    }
+
+    #[test]
+    fn neither_a_start_nor_an_election_is_a_loss() {
+        let steps = [
+            (0, false, 0, 0),
+            (9_000, false, 0, 0),
+            (9_100, true, 1, 1),
+            // The process was paused: the time counts from when it notices.
+            (20_000, false, 1, 1),
+            (20_800, false, 1, 1),
+            (20_850, true, 1, 1),
+            (21_000, false, 1, 1),
+        ];
+        assert_eq!(verdicts(steps), [false; 7]);
+    }
+
+    #[test]
+    fn the_leader_is_lost_after_900_ms_and_until_there_is_one() {
+        let steps = [
+            (0, true, 1, 1),
+            (100, false, 1, 1),
+            (1_000, false, 1, 1),
+            (60_000, false, 1, 1),
+            (60_100, true, 1, 1),
+        ];
+        assert_eq!(verdicts(steps), [false, false, true, true, false]);
+    }
+
+    #[test]
+    fn a_follower_that_applies_nothing_has_lost_the_leader_though_it_hears_it() {
+        let steps = [
+            (0, true, 1, 9),
+            (6_000, true, 2, 9),
+            (6_100, true, 2, 9),
+            (11_100, true, 2, 9),
+            (11_200, true, 3, 9),
+        ];
+        assert_eq!(verdicts(steps), [false, false, false, true, false]);
+    }
+}

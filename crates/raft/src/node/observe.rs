@@ -1,0 +1,260 @@
+//! Watches openraft, and publishes the status and the metrics.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::Fatal;
+use openraft::{Instant as _, RaftMetrics, ServerState};
+use prometheus_client::metrics::counter::Counter;
+use tokio::sync::watch;
+use tracing::Dispatch;
+use tracing::instrument::WithSubscriber as _;
+
+use herald_base::clock;
+use herald_base::metrics::Metrics;
+use herald_types::Index;
+
+use super::loss::LossDetector;
+use crate::core::Core;
+use crate::lock;
+use crate::log_store::Condition;
+use crate::state_machine::ApplyProgress;
+use crate::status::{Role, Server, Status};
+use crate::types::Types;
+
+/// Starts the tasks on the thread of openraft, with which they end.
+pub(super) fn start(core: &Core, told: ApplyProgress, metrics: &Metrics) {
+    show(&core.status, metrics);
+    let log = core.log.clone();
+    metrics.show(
+        "raft_log_full",
+        "1 while the log waits for room on the disk, else 0",
+        move || f64::from(u8::from(*log.borrow() == Condition::Full)),
+    );
+    let leader_changes = metrics.register(
+        "raft_leader_changes",
+        "How often another server has come to lead",
+        Counter::default(),
+    );
+    let mut observer = Observer {
+        core: core.clone(),
+        loss: LossDetector::new(core.timers),
+        leader_changes,
+    };
+    observer.look();
+    let handle = tokio::runtime::Handle::current();
+    drop(handle.spawn(observer.run()));
+    drop(handle.spawn(bound_log(core.clone(), told)));
+    drop(handle.spawn(leave_lead(core.clone())));
+}
+
+/// Leaves the lead to another server while the disk is full.
+async fn leave_lead(core: Core) {
+    let mut log = core.log.clone();
+    // The sender goes with the log.
+    while { log.wait_for(|now| *now == Condition::Full).await }.is_ok() {
+        core.step_down().await;
+        tokio::time::sleep(core.timers.silence).await;
+    }
+}
+
+/// Asks for a snapshot when enough octets were applied, and for the log to be made shorter where it
+/// has too many behind one; openraft counts the entries.
+async fn bound_log(core: Core, told: ApplyProgress) {
+    let library = &core.library;
+    loop {
+        told.grown.notified().await;
+        if told.volume().wants_snapshot() && library.trigger().snapshot().await.is_err() {
+            return;
+        }
+        // What is in no snapshot stays.
+        let beyond = told.volume().beyond();
+        if let Some(index) = beyond
+            && library.trigger().purge_log(index.0).await.is_err()
+        {
+            return;
+        }
+    }
+}
+
+#[expect(clippy::cast_precision_loss, reason = "figures to be shown")]
+fn show(status: &watch::Sender<Arc<Status>>, metrics: &Metrics) {
+    let show = |name, help, read: fn(&Status) -> u64| {
+        let status = status.subscribe();
+        metrics.show(name, help, move || read(&status.borrow()) as f64);
+    };
+    let help = "Term that this server is in";
+    show("raft_term", help, |status| status.term);
+    let help = "Newest position in the log";
+    show("raft_last_log_index", help, |status| status.last_log.0);
+    let help = "Position up to which the log is committed";
+    show("raft_commit_index", help, |status| status.committed.0);
+    let help = "Position up to which the log is applied";
+    show("raft_applied_index", help, |status| status.applied.0);
+    let help = "1 while this server leads, else 0";
+    show("raft_is_leader", help, |status| u64::from(status.leads()));
+    let help = "1 once Raft has stopped here: no more writes, answers from memory";
+    show("raft_stopped", help, |status| {
+        u64::from(status.role == Role::Stopped)
+    });
+}
+
+struct Observer {
+    core: Core,
+    loss: LossDetector,
+    leader_changes: Counter,
+}
+
+impl Observer {
+    /// Until openraft ends.
+    async fn run(mut self) {
+        let mut all = self.core.library.metrics();
+        let mut server = self.core.library.server_metrics();
+        let mut applied = self.core.applied.subscribe();
+        loop {
+            // Positions and contact are polled; a new leader shows at once. An unconfirmed leader
+            // looks at each change, to see its quorum early. The first applied entry shows at once
+            // too, since reads wait for it.
+            let unconfirmed = self.look();
+            let empty = self.core.status.borrow().applied == Index::ZERO;
+            let pause = tokio::time::sleep(self.core.timers.heartbeat);
+            let ended = tokio::select! {
+                changed = server.changed() => changed.is_err(),
+                changed = all.changed(), if unconfirmed => changed.is_err(),
+                _ = applied.changed(), if empty => false,
+                () = pause => false,
+            };
+            if ended || self.core.status.borrow().role == Role::Stopped {
+                break;
+            }
+        }
+        self.log_end().await;
+        let mut status = Status::clone(&self.core.status.borrow());
+        status.role = Role::Stopped;
+        (status.leader, status.leader_address) = (None, None);
+        self.tell(status);
+    }
+
+    /// Logs why openraft has ended, unless it was asked to.
+    async fn log_end(&self) {
+        // Its figures no longer tell, but a question is answered with the cause. openraft logs each
+        // question to a server that has stopped as an error of its own, which it is not.
+        let asked = self.core.library.is_initialized();
+        let Err(cause) = asked.with_subscriber(Dispatch::none()).await else {
+            return;
+        };
+        if cause != Fatal::Stopped {
+            tracing::error!(
+                "Raft has stopped: {cause}; this server answers from memory, and takes part again \
+                 once it is started anew"
+            );
+        }
+    }
+
+    /// Tells what openraft says of itself now. Whether it leads without being sure of it.
+    fn look(&mut self) -> bool {
+        let metrics = self.core.library.metrics().borrow_watched().clone();
+        let status = self.status(&metrics);
+        let unconfirmed = metrics.state == ServerState::Leader && !status.leads();
+        self.tell(status);
+        unconfirmed
+    }
+
+    fn status(&self, metrics: &RaftMetrics<Types>) -> Status {
+        let membership = metrics.membership_config.membership();
+        let servers = Server::all_of(membership);
+        let now = clock::now();
+        let acked = metrics.last_quorum_acked.map(|acked| acked.elapsed());
+        let acked = acked.and_then(|ago| now.checked_sub(ago));
+        let alone = membership.voter_ids().eq([self.core.id]);
+        let heard = match metrics.state {
+            ServerState::Leader if alone => Some(now),
+            ServerState::Leader => acked,
+            _ => *lock(&self.core.heard),
+        };
+        let within = |limit: Duration| heard.is_some_and(|then| now < then + limit);
+        let (role, leader) = match metrics.state {
+            _ if metrics.running_state.is_err() => (Role::Stopped, None),
+            ServerState::Leader if within(self.core.timers.lease) => {
+                (Role::Leader, Some(self.core.id))
+            }
+            // It leads by name only: it could not tell whether there is another one by now.
+            ServerState::Leader => (Role::Follower, None),
+            state => {
+                let leader = metrics.current_leader;
+                let leader = leader.filter(|_| within(self.core.timers.silence));
+                let learns = state == ServerState::Learner && !servers.is_empty();
+                let role = if learns {
+                    Role::Learner
+                } else {
+                    Role::Follower
+                };
+                (role, leader.filter(|leader| *leader != self.core.id))
+            }
+        };
+        // Not where gossip has it: writes and the cluster's id go there.
+        let leads = leader.and_then(|leader| membership.get_node(&leader));
+        let address = leads.map(|peer| peer.address);
+        let index = |id: Option<u64>| Index(id.unwrap_or(0));
+        let local = metrics.local_committed.map(|id| id.index);
+        let cluster = metrics.cluster_committed.map(|id| id.index);
+        Status {
+            role,
+            term: metrics.current_term,
+            leader,
+            leader_address: address,
+            leader_lost: false,
+            heard,
+            servers,
+            lacking: !self.core.recall.is_whole(),
+            unsettled: membership.get_joint_config().len() > 1,
+            last_log: index(metrics.last_log_index),
+            committed: index(local.max(cluster)),
+            applied: *self.core.applied.borrow(),
+        }
+    }
+
+    /// Publishes the status. Positions and contact alone wake no subscriber, except for the first
+    /// position.
+    fn tell(&mut self, mut status: Status) {
+        status.leader_lost = self.loss.update(&status, clock::now());
+        self.core.status.send_if_modified(|told| {
+            // Leaders and followers measure contact differently. One that has just changed its role
+            // has no measure yet, but its state is no older than before.
+            status.heard = status.heard.max(told.heard);
+            if status.leader != told.leader {
+                self.log_leader(&status);
+            }
+            let same = status.role == told.role
+                && status.term == told.term
+                && status.leader == told.leader
+                && status.leader_address == told.leader_address
+                && status.leader_lost == told.leader_lost
+                && status.servers == told.servers
+                && status.unsettled == told.unsettled
+                && status.lacking == told.lacking
+                && (status.applied == Index::ZERO) == (told.applied == Index::ZERO);
+            *told = Arc::new(status);
+            !same
+        });
+    }
+
+    /// Logs the new leader. Elections are rare, and the first thing to look for when writes failed.
+    fn log_leader(&self, status: &Status) {
+        let term = status.term;
+        let Some(leader) = status.leader else {
+            // A stop is logged elsewhere, and a server that leaves is not told of leaders any more.
+            if status.role != Role::Stopped && !self.core.leaving.load(Ordering::Relaxed) {
+                tracing::warn!("no server leads, term {term}: writes fail, DNS goes on");
+            }
+            return;
+        };
+        self.leader_changes.inc();
+        let known = status.servers.iter().find(|server| server.id == leader);
+        // One that is new hears from the leader before it is told the names.
+        let name = known.map_or_else(|| leader.to_string(), |server| server.peer.name.clone());
+        tracing::info!("server {name} leads, term {term}");
+    }
+}

@@ -1,0 +1,154 @@
+//! How fresh a read must be: the position that it has to see, from the leader.
+//!
+//! **Invariant**: a round serves only the reads that came before it began; later ones share the next.
+
+use std::time::Duration;
+
+use openraft::ReadPolicy;
+use openraft::errors::{LinearizableReadError, RaftError};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
+
+use herald_base::clock;
+use herald_types::{Consistency, Index};
+
+use super::Node;
+use crate::FreshError;
+use crate::core::{Core, Destination};
+
+/// Reads that may wait for a round.
+const WAITING_MAX: usize = 8_192;
+
+type PendingRead = oneshot::Sender<Result<Index, FreshError>>;
+
+/// The reads that wait for a round, by consistency.
+#[derive(Debug)]
+pub(super) struct Reads {
+    leased: mpsc::Sender<PendingRead>,
+    confirmed: mpsc::Sender<PendingRead>,
+}
+
+impl Reads {
+    /// Starts the tasks on the thread of openraft, with which they end.
+    pub(super) fn start(core: &Core) -> Self {
+        let start = |consistency| {
+            let (queue, waiting) = mpsc::channel(WAITING_MAX);
+            let handle = tokio::runtime::Handle::current();
+            drop(handle.spawn(serve(core.clone(), consistency, waiting)));
+            queue
+        };
+        Self {
+            leased: start(Consistency::Default),
+            confirmed: start(Consistency::Consistent),
+        }
+    }
+}
+
+async fn serve(core: Core, consistency: Consistency, mut queue: mpsc::Receiver<PendingRead>) {
+    let mut waiting = Vec::new();
+    while queue.recv_many(&mut waiting, WAITING_MAX).await > 0 {
+        let index = core.round(consistency).await;
+        for caller in waiting.drain(..) {
+            // One that has given up does not listen any more.
+            drop(caller.send(index.clone()));
+        }
+    }
+}
+
+impl Core {
+    /// Asks the leader once.
+    async fn round(&self, consistency: Consistency) -> Result<Index, FreshError> {
+        match self.way() {
+            Destination::Here => self.read_index(consistency).await,
+            Destination::There(leader, address) => {
+                let asked = self.asks.read_index(leader, address, consistency);
+                let limit = self.timers.silence + Duration::from_secs(1);
+                match timeout(limit, asked).await {
+                    Ok(Ok(answer)) => answer,
+                    Ok(Err(error)) => {
+                        tracing::debug!("the leader was not asked: {error}");
+                        Err(FreshError::NoLeader)
+                    }
+                    Err(_) => Err(FreshError::NotReady),
+                }
+            }
+            Destination::Nowhere => Err(FreshError::NoLeader),
+        }
+    }
+
+    /// The position that a read must see, if this server leads: under its lease, or once a majority
+    /// has confirmed it.
+    pub(super) async fn read_index(&self, consistency: Consistency) -> Result<Index, FreshError> {
+        if !self.status.borrow().leads() {
+            return Err(FreshError::NoLeader);
+        }
+        let policy = match consistency {
+            Consistency::Consistent => ReadPolicy::ReadIndex,
+            Consistency::Default | Consistency::Stale => ReadPolicy::LeaseRead,
+        };
+        let asked = self.library.get_read_linearizer(policy);
+        match timeout(self.timers.silence, asked).await {
+            Ok(Ok(found)) => Ok(Index(found.read_log_id().index())),
+            Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_)))) => {
+                Err(FreshError::NoLeader)
+            }
+            Ok(Err(RaftError::Fatal(_))) => Err(FreshError::NoLeader),
+            Ok(Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)))) | Err(_) => {
+                Err(FreshError::NotReady)
+            }
+        }
+    }
+}
+
+impl Node {
+    /// Joins one round under this server's own lease, without a task or a timer: most reads are such.
+    /// Gives `None` where the read must wait or try again.
+    pub(crate) async fn fresh_at_once(&self, consistency: Consistency) -> Option<Index> {
+        if consistency != Consistency::Default || !self.core.status.borrow().leads() {
+            return None;
+        }
+        let (caller, answer) = oneshot::channel();
+        self.reads.leased.try_send(caller).ok()?;
+        let index = answer.await.ok()?.ok()?;
+        (index <= *self.core.applied.borrow()).then_some(index)
+    }
+
+    /// See [`super::super::Raft::fresh`].
+    pub(crate) async fn fresh(&self, consistency: Consistency) -> Result<Index, FreshError> {
+        let queue = match consistency {
+            Consistency::Stale => return Ok(*self.core.applied.borrow()),
+            Consistency::Default => &self.reads.leased,
+            Consistency::Consistent => &self.reads.confirmed,
+        };
+        let until = clock::now() + self.core.hold;
+        loop {
+            let (caller, answer) = oneshot::channel();
+            queue.try_send(caller).map_err(|error| match error {
+                mpsc::error::TrySendError::Full(_) => FreshError::NotReady,
+                mpsc::error::TrySendError::Closed(_) => FreshError::NoLeader,
+            })?;
+            let round = async {
+                let index = answer.await.unwrap_or(Err(FreshError::NoLeader))?;
+                self.core.wait_applied(index).await;
+                Ok(index)
+            };
+            let round = tokio::select! {
+                biased;
+                // The hold is for elections. Where this server is cut off, others go on writing, and
+                // the caller must learn that in time to ask them, or to give up its lock.
+                () = self.core.leader_lost() => return Err(FreshError::NoLeader),
+                round = tokio::time::timeout_at(until, round) => round,
+            };
+            let error = match round {
+                Ok(Ok(index)) => return Ok(index),
+                Ok(Err(error)) => error,
+                Err(_) if matches!(self.core.way(), Destination::Nowhere) => FreshError::NoLeader,
+                Err(_) => FreshError::NotReady,
+            };
+            if self.core.is_full() || clock::now() >= until {
+                return Err(error);
+            }
+            self.core.wait_for_leader().await;
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! Opens a server's log and newest snapshot before it meets others.
+
+use std::path::Path;
+
+use openraft::storage::RaftLogStorage;
+
+use herald_base::clock;
+use herald_base::task::Tasks;
+
+use crate::core::recall::Recall;
+use crate::log_store::{Claim, LogStore, remedy};
+use crate::snapshots::{Kept, LoadedSnapshot};
+use crate::{Config, StartError};
+
+/// The log and the newest snapshot of a server that has not started yet. No other process can open
+/// them meanwhile.
+#[derive(derive_more::Debug)]
+#[debug("Storage {{ .. }}")]
+pub struct Storage {
+    pub(crate) config: Config,
+    pub(super) log: LogStore,
+    pub(super) recall: Recall,
+    pub(super) kept: Kept,
+    pub(super) loaded: Option<LoadedSnapshot>,
+}
+
+impl Storage {
+    /// Takes the directory that `config` names, which is made if there is none, and reads and checks
+    /// all of the log. Its thread ends with `tasks`.
+    ///
+    /// # Errors
+    /// [`StartError`]: another process has the directory, it is another server's, or damaged.
+    pub async fn open(config: Config, tasks: &Tasks) -> Result<Self, StartError> {
+        let (mut log, kept, loaded) = open_kept(&config, tasks).await?;
+        let fresh = log.owner().is_none() && !log.has_promised();
+        let recall = Recall::open(config.directory.as_deref(), fresh).map_err(log_error)?;
+        own(&log, &config).await?;
+        let reaches = loaded.as_ref().and_then(|loaded| loaded.meta.last_log_id);
+        let state = log.get_log_state().await.map_err(log_error)?;
+        if state.last_purged_log_id > reaches {
+            return Err(StartError::Log(gap(&config)));
+        }
+        Ok(Self {
+            config,
+            log,
+            recall,
+            kept,
+            loaded,
+        })
+    }
+}
+
+/// Opens the log, and reads the newest snapshot beside it: both take their time, and neither needs
+/// the other.
+async fn open_kept(
+    config: &Config,
+    tasks: &Tasks,
+) -> Result<(LogStore, Kept, Option<LoadedSnapshot>), StartError> {
+    let start = clock::monotonic();
+    let directory = config.directory.clone();
+    let claim = directory.as_deref().map(Claim::take).transpose();
+    let claim = claim.map_err(log_error)?;
+    let reading = tokio::task::spawn_blocking(move || Kept::open(directory.as_deref()));
+    let tasks = tasks.clone();
+    let opening = tokio::task::spawn_blocking(move || LogStore::open_claimed(claim, &tasks));
+    let log = opening.await.map_err(log_error)?.map_err(log_error)?;
+    tracing::debug!("the log was read in {:?}", start.elapsed());
+    let read = reading.await.map_err(log_error)?;
+    let (kept, loaded) = read.map_err(log_error)?;
+    tracing::debug!("the snapshot was read in {:?}", start.elapsed());
+    Ok((log, kept, loaded))
+}
+
+/// Makes the log this server's, unless it is another one's.
+async fn own(log: &LogStore, config: &Config) -> Result<(), StartError> {
+    match log.owner() {
+        Some(owner) if owner != config.id => Err(StartError::Log(format!(
+            "the log in {} is that of server {owner}, and this one is {}: start it with its id \
+             (node-id), or move the directory away: it then begins anew",
+            directory(config).display(),
+            config.id,
+        ))),
+        Some(_) => Ok(()),
+        None => log.set_owner(config.id).await.map_err(log_error),
+    }
+}
+
+pub(super) fn log_error(error: impl std::fmt::Display) -> StartError {
+    StartError::Log(error.to_string())
+}
+
+/// The log begins behind what the snapshots hold.
+fn gap(config: &Config) -> String {
+    let directory = directory(config);
+    format!(
+        "the log in {} begins later than its newest readable snapshot ends, so what is between \
+         them is lost here; {}",
+        directory.display(),
+        remedy(directory)
+    )
+}
+
+fn directory(config: &Config) -> &Path {
+    config.directory.as_deref().unwrap_or(Path::new("memory"))
+}

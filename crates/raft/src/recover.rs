@@ -1,0 +1,184 @@
+//! A way back for a cluster that has lost its majority for good: the log of one server, changed while
+//! that server does not run.
+//!
+//! One server goes on alone with what it has, as a cluster with a new id; the others enter it as new.
+//! Keeping more would save nothing: of the logs that are left, the one that ends in the greatest term,
+//! and there at the greatest position, has every committed entry that any of them has. And it would not
+//! be safe: each log would end in an entry that was added by hand, by which Raft could not tell which
+//! of them lacks something.
+//! **Invariant**: a server with its old log is refused by the new cluster, as it refuses that one, so
+//! the old voters can neither outvote the new one nor mix with it. They can still go on as the old
+//! cluster, beside the new one: none may start with its old log.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::TryStreamExt as _;
+use openraft::storage::{RaftLogReader as _, RaftLogStorage as _};
+use openraft::{EntryPayload, Membership};
+
+use herald_base::task::Tasks;
+
+use super::core::recall::forget_lack;
+use super::log_store::{LogStore, OpenError};
+use super::snapshots::Kept;
+use super::status::Server;
+use super::types::{Entry, LogId, Peer, ServerId, Vote};
+
+/// Longest wait until the log is closed.
+const END: Duration = Duration::from_secs(10);
+/// Directories that were put aside before, at most.
+const ASIDE_MAX: u32 = 1_000;
+
+/// Failure to recover a log. Nothing changed, unless the disk failed.
+#[derive(Debug, thiserror::Error)]
+pub enum RecoverError {
+    /// There is no log.
+    #[error("{0} has no Raft log: is this the data directory of a server that was in a cluster?")]
+    Missing(PathBuf),
+    /// The server runs.
+    #[error("the server with the log in {0} is running: stop it first")]
+    Running(PathBuf),
+    /// The log does not open.
+    #[error("{0}")]
+    Open(String),
+    /// The log does not know its own server.
+    #[error("this server was never told who is in its cluster, so it has nothing to go on with")]
+    Stranger,
+    /// The server that is to be kept is none of this cluster. Nothing was changed.
+    #[error("no server {0} is in this server's cluster: nothing was changed")]
+    Unknown(ServerId),
+    /// The disk failed.
+    #[error("the disk failed: {0}")]
+    Io(#[from] io::Error),
+}
+
+/// The log of a server that does not run. No other process can open it meanwhile.
+#[derive(Debug)]
+pub struct StoppedServer {
+    directory: PathBuf,
+    log: LogStore,
+    tasks: Tasks,
+    id: ServerId,
+    servers: Vec<Server>,
+}
+
+impl StoppedServer {
+    /// Opens the log in `directory`.
+    ///
+    /// # Errors
+    /// [`RecoverError`].
+    pub async fn open(directory: &Path) -> Result<Self, RecoverError> {
+        if !LogStore::is_in(directory)? {
+            return Err(RecoverError::Missing(directory.to_owned()));
+        }
+        let refused = |error| match error {
+            OpenError::InUse { .. } => RecoverError::Running(directory.to_owned()),
+            error => RecoverError::Open(error.to_string()),
+        };
+        let tasks = Tasks::new();
+        let log = LogStore::open(Some(directory), &tasks).map_err(refused)?;
+        let id = log.owner().ok_or(RecoverError::Stranger)?;
+        let servers = servers(&log, directory).await?;
+        Ok(Self {
+            directory: directory.to_owned(),
+            log,
+            tasks,
+            id,
+            servers,
+        })
+    }
+
+    /// The id of this server.
+    pub fn id(&self) -> ServerId {
+        self.id
+    }
+
+    /// The servers of the cluster, as this one knows them.
+    pub fn servers(&self) -> &[Server] {
+        &self.servers
+    }
+
+    /// Term and position of the last entry: what decides which server has the most.
+    pub fn last(&self) -> (u64, u64) {
+        let last = self.log.last();
+        last.map_or((0, 0), |last| (last.leader_id.term, last.index))
+    }
+
+    /// Makes this server the only one of a new cluster, with everything that is in its log.
+    ///
+    /// # Errors
+    /// [`RecoverError::Stranger`], [`RecoverError::Io`]; after the latter it may be done again.
+    pub async fn go_on_alone(&mut self) -> Result<Peer, RecoverError> {
+        let own = self.servers.iter().find(|server| server.id == self.id);
+        let peer = own.ok_or(RecoverError::Stranger)?.peer.clone();
+        let last = self.log.last().ok_or(RecoverError::Stranger)?;
+        let voted = self.log.read_vote().await?;
+        let term = voted.map_or(0, |vote| vote.leader_id.term);
+        let vote = Vote::new_committed(term.max(last.leader_id.term) + 1, self.id);
+        let servers = Membership::new(
+            vec![[self.id].into()],
+            BTreeMap::from([(self.id, peer.clone())]),
+        );
+        // The new id first: should this end half-way, the old cluster does not take the server in.
+        self.log.set_cluster(rand::random()).await?;
+        self.log.save_vote(&vote).await?;
+        let entry = Entry {
+            log_id: LogId::new(vote.leader_id, last.index + 1),
+            payload: EntryPayload::Membership(servers.map_err(io::Error::other)?),
+        };
+        self.log.append_durably(entry).await?;
+        // What it may lack is lost.
+        forget_lack(&self.directory)?;
+        Ok(peer)
+    }
+
+    /// Renames the directory of the log, so that this server enters a cluster as new when it starts.
+    /// The new name.
+    ///
+    /// # Errors
+    /// The system refuses.
+    pub fn put_aside(&self) -> Result<PathBuf, RecoverError> {
+        for number in 1..ASIDE_MAX {
+            let aside = self.directory.with_extension(format!("old-{number}"));
+            if !aside.try_exists()? {
+                std::fs::rename(&self.directory, &aside)?;
+                return Ok(aside);
+            }
+        }
+        let text = format!(
+            "{ASIDE_MAX} old logs lie beside {}",
+            self.directory.display()
+        );
+        Err(io::Error::other(text).into())
+    }
+
+    /// Closes the log, so that the server can start.
+    pub async fn close(self) {
+        self.log.end();
+        drop(self.log);
+        self.tasks.stop(END).await;
+    }
+}
+
+/// The servers of the newest membership entry; where the log has none, of the snapshot.
+async fn servers(log: &LogStore, directory: &Path) -> Result<Vec<Server>, RecoverError> {
+    let mut log = log.clone();
+    let mut entries = pin!(log.entries_stream(..).await);
+    let mut newest = None;
+    while let Some(entry) = entries.try_next().await? {
+        if let EntryPayload::Membership(servers) = entry.payload {
+            newest = Some(servers);
+        }
+    }
+    if newest.is_none() {
+        let kept = Kept::open(Some(directory));
+        let (kept, _) = kept.map_err(|error| RecoverError::Open(error.to_string()))?;
+        let meta = kept.newest().map(|(meta, _)| meta);
+        newest = meta.map(|meta| meta.last_membership.membership().clone());
+    }
+    Ok(newest.as_ref().map(Server::all_of).unwrap_or_default())
+}

@@ -1,0 +1,330 @@
+//! The end of the log: hands what is committed to the catalog's one writer, in batches, and makes and
+//! takes in snapshots.
+//!
+//! Owns what is applied here; `thread` has the catalog's writer on a thread of its own, since applying
+//! is pure computation that must hold up no other task. What lasts is the log and the snapshots: the
+//! catalog itself is in memory, so a start reads the newest snapshot and applies the log behind it
+//! (`recovery`).
+//!
+//! **Invariant**: a batch is published whole, then its index, then its outcomes.
+//! **Invariant**: an entry that cannot be applied stops Raft on this server with nothing of its
+//! batch published; reads go on.
+
+mod recovery;
+mod thread;
+mod volume;
+
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use futures_util::{Stream, StreamExt};
+use openraft::alias::SnapshotOf;
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{EntryPayload, RaftSnapshotBuilder};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
+use recovery::Position;
+use thread::{ApplyThread, CommittedEntry};
+use tokio::sync::{Notify, watch};
+use volume::Volume;
+
+use herald_base::clock;
+use herald_base::metrics::Metrics;
+use herald_base::task::Tasks;
+use herald_store::{State, Writer};
+use herald_types::Index;
+
+use super::lock;
+use super::log_store::is_full;
+use super::snapshots::{Image, ImageError, Kept, LoadedSnapshot, write};
+use super::types::{LogId, Reply, SnapshotMeta, StoredMembership, Types};
+
+pub(super) use recovery::recover;
+
+/// Entries that are applied and published together, at most.
+const BATCH_LENGTH_MAX: usize = 512;
+/// First pause before work on a snapshot is retried; each further one is twice as long.
+const RETRY_MIN: Duration = Duration::from_secs(1);
+/// Longest such pause.
+const RETRY_MAX: Duration = Duration::from_secs(10);
+/// The same on a full disk, where each attempt takes space that the log needs.
+const ROOM_PAUSE_MAX: Duration = Duration::from_secs(300);
+
+/// The progress and the metrics of the state machine.
+#[derive(Clone, Debug)]
+pub(super) struct ApplyProgress {
+    /// Position up to which everything is applied and published.
+    pub(super) applied: watch::Sender<Index>,
+    /// So much was applied that it is time to look whether a snapshot is due.
+    pub(super) grown: Arc<Notify>,
+    volume: Arc<Mutex<Volume>>,
+    snapshot_seconds: Histogram,
+    snapshot_octets: Arc<AtomicU64>,
+    snapshot_failures: Counter,
+    commands: Counter,
+    apply_seconds: Histogram,
+}
+
+impl ApplyProgress {
+    pub(super) fn new(metrics: &Metrics) -> Self {
+        let snapshot_octets = Arc::<AtomicU64>::default();
+        let shown = Arc::clone(&snapshot_octets);
+        #[expect(clippy::cast_precision_loss, reason = "a figure to be shown")]
+        metrics.show(
+            "raft_snapshot_octets",
+            "Length of the newest snapshot that was made here",
+            move || shown.load(Ordering::Relaxed) as f64,
+        );
+        Self {
+            applied: watch::channel(Index::ZERO).0,
+            grown: Arc::default(),
+            volume: Arc::default(),
+            snapshot_seconds: metrics.register(
+                "raft_snapshot_seconds",
+                "Time to make one snapshot",
+                Histogram::new(exponential_buckets(0.001, 4.0, 10)),
+            ),
+            snapshot_octets,
+            snapshot_failures: metrics.register(
+                "raft_snapshot_failures",
+                "Failed attempts to write or install a snapshot; each is retried",
+                Counter::default(),
+            ),
+            commands: metrics.register(
+                "raft_commands_applied",
+                "Commands applied to the catalog",
+                Counter::default(),
+            ),
+            apply_seconds: metrics.register(
+                "raft_apply_seconds",
+                "Time to apply and publish one batch of commands",
+                Histogram::new(exponential_buckets(0.000_01, 4.0, 10)),
+            ),
+        }
+    }
+
+    /// Gives the octets applied so far. Ask again at each growth: openraft ignores a request for a
+    /// snapshot while it makes one.
+    pub(super) fn volume(&self) -> MutexGuard<'_, Volume> {
+        lock(&self.volume)
+    }
+}
+
+/// The catalog as the log sees it.
+#[derive(Debug)]
+pub(super) struct StateMachine {
+    thread: ApplyThread,
+    kept: Kept,
+    told: ApplyProgress,
+    applied: Option<LogId>,
+    membership: StoredMembership,
+}
+
+impl StateMachine {
+    /// Starts the thread around the writer, behind what a start has applied.
+    ///
+    /// # Errors
+    /// The system refuses a thread.
+    pub(super) fn start(
+        writer: Writer,
+        position: Position,
+        kept: Kept,
+        told: ApplyProgress,
+        tasks: &Tasks,
+    ) -> io::Result<Self> {
+        let thread = ApplyThread::start(writer, told.clone(), tasks)?;
+        told.applied.send_replace(index_of(position.applied));
+        told.commands.inc_by(position.commands);
+        *told.volume() = position.volume;
+        told.grown.notify_one();
+        Ok(Self {
+            thread,
+            kept,
+            told,
+            applied: position.applied,
+            membership: position.membership,
+        })
+    }
+
+    async fn apply_batch(
+        &mut self,
+        batch: Vec<io::Result<EntryResponder<Types>>>,
+    ) -> io::Result<()> {
+        let mut committed = Vec::with_capacity(batch.len());
+        let mut responders = Vec::with_capacity(batch.len());
+        let (mut last, mut membership, mut octets) = (self.applied, None, 0);
+        for item in batch {
+            let (entry, responder) = item?;
+            let command = match entry.payload {
+                EntryPayload::Blank => None,
+                EntryPayload::Membership(changed) => {
+                    membership = Some(StoredMembership::new(Some(entry.log_id), changed));
+                    None
+                }
+                EntryPayload::Normal(proposal) => {
+                    octets += proposal.0.len() as u64;
+                    Some(proposal.0)
+                }
+            };
+            last = Some(entry.log_id);
+            let index = Index(entry.log_id.index);
+            committed.push(CommittedEntry { index, command });
+            responders.push(responder);
+        }
+        let outcomes = self.thread.apply(committed).await?;
+        self.applied = last;
+        if let Some(membership) = membership {
+            self.membership = membership;
+        }
+        for (responder, outcome) in responders.into_iter().zip(outcomes) {
+            if let Some(responder) = responder {
+                responder.send(Reply(outcome));
+            }
+        }
+        if self.told.volume().add(index_of(last), octets) {
+            self.told.grown.notify_one();
+        }
+        Ok(())
+    }
+}
+
+impl RaftStateMachine<Types> for StateMachine {
+    type SnapshotData = Image;
+    type SnapshotBuilder = Builder;
+
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
+        Ok((self.applied, self.membership.clone()))
+    }
+
+    async fn apply<S>(&mut self, entries: S) -> io::Result<()>
+    where
+        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + Send,
+    {
+        let mut batches = entries.ready_chunks(BATCH_LENGTH_MAX);
+        while let Some(batch) = batches.next().await {
+            self.apply_batch(batch).await?;
+        }
+        Ok(())
+    }
+
+    async fn get_snapshot_builder(&mut self) -> Builder {
+        Builder {
+            meta: SnapshotMeta {
+                last_log_id: self.applied,
+                last_membership: self.membership.clone(),
+            },
+            // Matches `applied`, since nothing is applied while this runs.
+            state: self.thread.state().await,
+            kept: self.kept.clone(),
+            told: self.told.clone(),
+        }
+    }
+
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Image) -> io::Result<()> {
+        let (kept, expected) = (self.kept.clone(), meta.clone());
+        let image = snapshot.clone();
+        let load = move || {
+            let (meta, state) = match kept.take_checked(&expected) {
+                Some(LoadedSnapshot { meta, state }) => (meta, state),
+                None => image.read().map_err(|error| match error {
+                    ImageError::Open(error) => error,
+                    error => io::Error::new(io::ErrorKind::InvalidData, error.to_string()),
+                })?,
+            };
+            if meta.last_log_id != expected.last_log_id {
+                let text = "it is a snapshot of another position";
+                return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+            }
+            Ok((meta, state))
+        };
+        // The log already counts on this snapshot, so there is no way on if it is damaged or gone.
+        let is_fatal = |error: &io::Error| {
+            matches!(
+                error.kind(),
+                io::ErrorKind::InvalidData | io::ErrorKind::NotFound
+            )
+        };
+        let (read, state) = retry(&self.told, is_fatal, load).await?;
+        let kept = self.kept.clone();
+        let keep = move || kept.keep(&read, snapshot.clone());
+        retry(&self.told, is_fatal, keep).await?;
+        let index = index_of(meta.last_log_id);
+        self.thread.install(index, state).await?;
+        self.applied = meta.last_log_id;
+        self.membership = meta.last_membership.clone();
+        self.told.volume().begin_snapshot();
+        Ok(())
+    }
+
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf<Types, Image>>> {
+        let newest = self.kept.newest();
+        Ok(newest.map(|(meta, snapshot)| SnapshotOf::<Types, Image> { meta, snapshot }))
+    }
+}
+
+/// Writes the picture of one instant, beside all that goes on.
+#[derive(Debug)]
+pub(super) struct Builder {
+    meta: SnapshotMeta,
+    /// `None` if the thread is gone.
+    state: Option<Arc<State>>,
+    kept: Kept,
+    told: ApplyProgress,
+}
+
+impl RaftSnapshotBuilder<Types> for Builder {
+    type SnapshotData = Image;
+
+    async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<Types, Image>> {
+        let stopped = || io::Error::other("the thread that applies has ended");
+        let state = self.state.take().ok_or_else(stopped)?;
+        let (meta, kept, told) = (self.meta.clone(), self.kept.clone(), self.told.clone());
+        // Counted from when the picture was taken, but for what was applied since: that is little.
+        told.volume().begin_snapshot();
+        let build = move || {
+            let start = clock::monotonic();
+            kept.check_room()?;
+            let image = write(&meta, &state, kept.outgoing()?)?;
+            let snapshot = kept.keep(&meta, image.clone());
+            let snapshot = snapshot.inspect_err(|_| Kept::discard(&image))?;
+            let octets = snapshot.octets()?;
+            told.snapshot_octets.store(octets, Ordering::Relaxed);
+            told.snapshot_seconds.observe(start.elapsed().as_secs_f64());
+            let meta = meta.clone();
+            Ok::<_, io::Error>(SnapshotOf::<Types, Image> { meta, snapshot })
+        };
+        // The log has everything that the snapshot would, so no failure is a reason to stop.
+        retry(&self.told, |_| false, build).await
+    }
+}
+
+/// Runs blocking `work` until it succeeds or its error `is_fatal`: any error stops openraft for good.
+async fn retry<T: Send + 'static>(
+    progress: &ApplyProgress,
+    is_fatal: fn(&io::Error) -> bool,
+    work: impl Fn() -> io::Result<T> + Send + Sync + 'static,
+) -> io::Result<T> {
+    let (work, mut pause) = (Arc::new(work), RETRY_MIN);
+    loop {
+        let work = Arc::clone(&work);
+        let error = match tokio::task::spawn_blocking(move || work()).await? {
+            Err(error) if !is_fatal(&error) => error,
+            done => return done,
+        };
+        progress.snapshot_failures.inc();
+        tracing::warn!("a snapshot has failed, next attempt in {pause:?}: {error}");
+        tokio::time::sleep(pause).await;
+        let longest = if is_full(&error) {
+            ROOM_PAUSE_MAX
+        } else {
+            RETRY_MAX
+        };
+        pause = longest.min(pause * 2);
+    }
+}
+
+fn index_of(id: Option<LogId>) -> Index {
+    Index(id.map_or(0, |id| id.index))
+}

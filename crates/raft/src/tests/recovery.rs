@@ -1,0 +1,53 @@
+//! The way back after a majority is lost.
+
+use super::*;
+use crate::peer::Answers as _;
+use crate::{RecoverError, StoppedServer};
+
+#[tokio::test]
+async fn one_server_of_three_goes_on_with_everything_and_the_others_enter_as_new() {
+    let directory = Directory::new();
+    let mut cluster = Cluster::of(directory.configs(3)).await;
+    let index = cluster.leader().await.write().await;
+    cluster.converge().await;
+    let network = cluster.network.clone();
+    let log = |number: &str| directory.0.join(number);
+    let running = StoppedServer::open(&log("1")).await;
+    assert!(matches!(running, Err(RecoverError::Running(_))));
+    let configs = cluster.stop().await;
+
+    let mut first = StoppedServer::open(&log("1")).await.unwrap();
+    assert_eq!((first.id(), first.servers().len()), (ServerId(1), 3));
+    assert!(first.last().1 >= index.0);
+    assert_eq!(first.go_on_alone().await.unwrap(), configs[0].peer);
+    first.close().await;
+    let second = StoppedServer::open(&log("2")).await.unwrap();
+    let aside = second.put_aside().unwrap();
+    second.close().await;
+    assert!(aside.join("log.redb").exists() && !log("2").exists());
+
+    let [first, second, third] = configs.try_into().unwrap();
+    let first = TestServer::start(first, &network).await.unwrap();
+    eventually("it leads alone", async || first.status().leads()).await;
+    assert_eq!(first.status().servers.len(), 1);
+    assert!(first.write().await > index);
+    let second = TestServer::start(second, &network).await.unwrap();
+    let learns = Change::AddLearner(second.id(), second.config.peer.clone());
+    first.raft.change(learns).await.unwrap();
+    let has_all = async || second.reader.applied() > index;
+    eventually("the second has everything", has_all).await;
+    // What still has the old log is of another cluster.
+    let third = TestServer::start(third, &network).await.unwrap();
+    assert_ne!(third.raft.node.cluster(), first.raft.node.cluster());
+    for server in [first, second, third] {
+        server.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn a_directory_without_a_log_is_left_as_it_is() {
+    let directory = Directory::new();
+    let opened = StoppedServer::open(&directory.0).await;
+    assert!(matches!(opened, Err(RecoverError::Missing(_))));
+    assert!(!directory.0.join("log.redb").exists());
+}

@@ -1,0 +1,26 @@
+//! The parts of the catalog that long polls watch.
+
+use herald_types::{NodeName, ServiceName};
+
+/// The part of the catalog that a long poll sees, and whose changes wake it. Each key has an index:
+/// [`Catalog::index_of`](super::Catalog::index_of).
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum WatchKey {
+    /// The nodes table: nodes added, changed, removed.
+    Nodes,
+    /// The services table: any instance added, changed, removed; not checks.
+    Services,
+    /// The checks table.
+    Checks,
+    /// One node and the services on it (`catalog/node`).
+    NodeServices(NodeName),
+    /// The checks on one node (`health/node`).
+    NodeChecks(NodeName),
+    /// The instances of one service, and their nodes' addresses (`catalog/service`); not checks.
+    ServiceInstances(ServiceName),
+    /// The checks of one service's instances (`health/checks`).
+    ServiceChecks(ServiceName),
+    /// The instances of one service with everything that decides their health: their checks, their
+    /// nodes and the nodes' checks (`health/service`).
+    ServiceHealth(ServiceName),
+}

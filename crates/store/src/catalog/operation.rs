@@ -1,0 +1,236 @@
+//! The operations of the catalog, their stored form, and the reasons to refuse one.
+
+use serde::{Deserialize, Serialize};
+
+use herald_types::{Check, CheckId, Node, NodeId, NodeName, Service, ServiceId};
+
+use crate::stored::{Decoder, Encoder, Record, Stored, StoredError};
+
+/// One change.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Operation {
+    /// Adds or replaces a node, and with it a service and checks.
+    Register(Box<Registration>),
+    /// Removes a node, a service or a check; what does not exist is no error.
+    Deregister(Deregistration),
+    /// Refuses the command if another machine that is alive has the node's name. Changes nothing:
+    /// an agent puts it before its other operations, which say nothing of its machine.
+    Own(NodeName, NodeId),
+    /// Says whether a node is doubted: its agent is unreachable, though gossip has not declared it
+    /// dead. A node that is not stored is skipped.
+    Doubt(NodeName, bool),
+}
+
+impl Operation {
+    /// Number of the kind. Kinds are counted up from 1, and no number is used again.
+    pub fn kind(&self) -> u16 {
+        match self {
+            Self::Register(registration) if registration.has_rest() => Self::WITH_REST,
+            Self::Register(_) => 1,
+            Self::Deregister(_) => 2,
+            Self::Own(..) => Self::OWN,
+            Self::Doubt(..) => Self::DOUBT,
+        }
+    }
+
+    /// Kind of a registration with a [`Rest`](herald_types::Rest), which releases before it cannot
+    /// read.
+    const WITH_REST: u16 = 4;
+    const OWN: u16 = 5;
+    const DOUBT: u16 = 6;
+    /// All kinds.
+    pub(crate) const KINDS: [u16; 5] = [1, 2, Self::WITH_REST, Self::OWN, Self::DOUBT];
+
+    /// Whether it is left out whole where the newest kind that all servers know is `newest`.
+    pub fn is_beyond(&self, newest: u16) -> bool {
+        matches!(self, Self::Own(..) | Self::Doubt(..)) && newest < self.kind()
+    }
+
+    /// Leaves out what servers cannot read whose newest kind is `newest`.
+    pub fn reduce_to(&mut self, newest: u16) {
+        if let Self::Register(registration) = self
+            && newest < Self::WITH_REST
+        {
+            registration.drop_rest();
+        }
+    }
+}
+
+/// Adds or replaces entries of one node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Registration {
+    /// The node; replaces the stored one whole, unless `skip_node_update`. A known id under another
+    /// name renames the node.
+    pub node: Node,
+    /// Leaves a stored node as it is. A node that is not stored yet is created all the same.
+    pub skip_node_update: bool,
+    /// A service instance on that node; replaces the stored one with the same id. Its checks stay.
+    pub service: Option<Service>,
+    /// Checks on that node; each replaces the stored one with the same id.
+    pub checks: Vec<Check>,
+}
+
+impl From<Registration> for Operation {
+    fn from(registration: Registration) -> Self {
+        Self::Register(Box::new(registration))
+    }
+}
+
+impl Registration {
+    fn has_rest(&self) -> bool {
+        let service = self.service.as_ref();
+        service.is_some_and(|service| service.rest.is_some())
+            || self.checks.iter().any(|check| check.rest.is_some())
+    }
+
+    fn drop_rest(&mut self) {
+        if let Some(service) = &mut self.service {
+            service.rest = None;
+        }
+        for check in &mut self.checks {
+            check.rest = None;
+        }
+    }
+}
+
+/// Removes entries; removing what is not there changes nothing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Deregistration {
+    /// A node with everything on it.
+    Node(NodeName),
+    /// An instance and its checks.
+    Service(NodeName, ServiceId),
+    /// One check.
+    Check(NodeName, CheckId),
+}
+
+impl Deregistration {
+    /// Gives the node that has the entry.
+    pub fn node(&self) -> &NodeName {
+        let (Self::Node(node) | Self::Service(node, _) | Self::Check(node, _)) = self;
+        node
+    }
+}
+
+/// The reason why the catalog refuses a command. The texts are those of the reference.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum Refusal {
+    /// A check names a service that its node does not have.
+    #[error("failed inserting check: Missing service registration on node {node:?}")]
+    MissingService {
+        /// The check's node.
+        node: String,
+    },
+    /// Another node that is alive already has this name with another id.
+    #[error("failed inserting node: node name {name:?} is reserved by node {owner} with that name")]
+    NodeNameTaken {
+        /// Name asked for.
+        name: String,
+        /// Id of the node that has it.
+        owner: String,
+    },
+}
+
+/// The stored form, which is for ever: see the invariants of [`crate::stored`].
+impl Operation {
+    pub(crate) fn put_fields(&self, fields: &mut Record<'_>) {
+        match self {
+            Self::Register(registration) => {
+                fields.required(&registration.node);
+                fields.field(&registration.skip_node_update);
+                fields.field(&registration.service);
+                fields.field(&registration.checks);
+            }
+            Self::Deregister(entry) => fields.required(entry),
+            Self::Own(node, id) => {
+                fields.required(node);
+                fields.required(id);
+            }
+            Self::Doubt(node, doubted) => {
+                fields.required(node);
+                fields.required(doubted);
+            }
+        }
+    }
+
+    pub(crate) fn take_fields(kind: u16, fields: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        match kind {
+            1 | Self::WITH_REST => registration(fields),
+            2 => fields.required().map(Self::Deregister),
+            Self::OWN => Ok(Self::Own(fields.required()?, fields.required()?)),
+            Self::DOUBT => Ok(Self::Doubt(fields.required()?, fields.required()?)),
+            _ => Err(fields.malformed("no operation has this kind")),
+        }
+    }
+}
+
+fn registration(fields: &mut Decoder<'_>) -> Result<Operation, StoredError> {
+    Ok(Operation::Register(Box::new(Registration {
+        node: fields.required()?,
+        skip_node_update: fields.field()?,
+        service: fields.field()?,
+        checks: fields.field()?,
+    })))
+}
+
+impl Stored for Deregistration {
+    fn put(&self, out: &mut Encoder) {
+        let node = self.node().clone();
+        match self {
+            Self::Node(_) => (0_u16, node).put(out),
+            Self::Service(_, id) => ((1_u16, node), id.clone()).put(out),
+            Self::Check(_, id) => ((2_u16, node), id.clone()).put(out),
+        }
+    }
+
+    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        let (what, node): (u16, _) = from.required()?;
+        Ok(match what {
+            0 => Self::Node(node),
+            1 => Self::Service(node, from.required()?),
+            2 => Self::Check(node, from.required()?),
+            number => return Err(StoredError::newer("kind of deregistration", number)),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_not_all_servers_can_read_is_left_out() {
+        let node = herald_types::Node {
+            id: None,
+            name: "n1".parse().unwrap(),
+            address: herald_types::Address::None,
+            tagged_addresses: std::collections::BTreeMap::new(),
+            meta: herald_types::Meta::default(),
+        };
+        let check = Check {
+            id: "c".parse().unwrap(),
+            name: "".into(),
+            status: herald_types::Status::Passing,
+            notes: "".into(),
+            output: "".into(),
+            service_id: None,
+            check_type: herald_types::CheckType::Unknown,
+            definition: None,
+            rest: herald_types::Rest::new(*b"x"),
+        };
+        let mut registration = Operation::Register(Box::new(Registration {
+            node,
+            skip_node_update: false,
+            service: None,
+            checks: vec![check],
+        }));
+        registration.reduce_to(Operation::WITH_REST);
+        assert_eq!(registration.kind(), Operation::WITH_REST);
+        registration.reduce_to(3);
+        assert_eq!(registration.kind(), 1);
+        let own = Operation::Own("n1".parse().unwrap(), NodeId::random());
+        assert!(own.is_beyond(4) && !own.is_beyond(5));
+        let doubt = Operation::Doubt("n1".parse().unwrap(), true);
+        assert!(doubt.is_beyond(5) && !doubt.is_beyond(crate::KIND_NEWEST));
+    }
+}

@@ -1,0 +1,175 @@
+//! The view of one service for DNS: all its instances, and those of each tag.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use imbl::OrdMap;
+
+use herald_types::{Service, ServiceName};
+
+use super::subset::Subset;
+use super::view::{Eligibility, InstanceView};
+
+/// Longest name (RFC 1035 §2.3.4).
+const NAME_OCTETS_MAX: usize = 255;
+/// Longest tag that a question can name, in octets: with a zone below it, it would be shorter still
+/// (RFC 1035 §2.3.4).
+const TAG_OCTETS_MAX: usize = 253;
+
+/// The view of one service for DNS.
+#[derive(Clone, Debug)]
+pub struct ServiceView {
+    /// Name in registered spelling.
+    pub name: ServiceName,
+    /// All instances.
+    pub all: Subset,
+    /// Instances by tag: in ASCII lower case and reversed, so that tags with an equal end stand
+    /// side by side.
+    by_tag: OrdMap<Box<[u8]>, Arc<Subset>>,
+}
+
+impl ServiceView {
+    /// Makes a view of these instances alone, which no tag selects from.
+    pub fn untagged(name: ServiceName, instances: Vec<Arc<InstanceView>>) -> Self {
+        Self {
+            name,
+            all: Subset::build(instances.into_iter().map(Ok).collect()),
+            by_tag: OrdMap::new(),
+        }
+    }
+
+    /// Instances with this tag (ASCII lower case, dots included); `None` if no registered instance
+    /// has it.
+    pub fn tagged(&self, folded: &[u8]) -> Option<&Subset> {
+        let mut reversed = [0; TAG_OCTETS_MAX];
+        let reversed = reversed.get_mut(..folded.len())?;
+        reversed.copy_from_slice(folded);
+        reversed.reverse();
+        self.by_tag.get(&*reversed).map(|subset| &**subset)
+    }
+
+    /// Whether some dotted tag ends in `.` + `folded`: an empty non-terminal below the service.
+    pub fn is_tag_suffix(&self, folded: &[u8]) -> bool {
+        with_reversed_end(folded, |end| {
+            let next = self.by_tag.get_next(end);
+            next.is_some_and(|(tag, _)| tag.starts_with(end))
+        })
+    }
+
+    /// Makes the view of a whole service from its `count` instances.
+    pub(super) fn build<'a>(
+        name: &ServiceName,
+        count: usize,
+        instances: impl Iterator<Item = (&'a Service, Eligibility)>,
+    ) -> Self {
+        let mut all = Vec::with_capacity(count);
+        let mut by_tag = BTreeMap::<_, Vec<_>>::new();
+        for (service, eligibility) in instances {
+            for tag in tag_keys(&service.tags) {
+                by_tag.entry(tag).or_default().push(eligibility.clone());
+            }
+            all.push(eligibility);
+        }
+        let by_tag = by_tag.into_iter();
+        Self {
+            name: name.clone(),
+            all: Subset::build(all),
+            by_tag: by_tag
+                .map(|(tag, members)| (tag, Arc::new(Subset::build(members))))
+                .collect(),
+        }
+    }
+
+    /// Replaces one instance's part, `None` meaning that the instance does not exist. Whether
+    /// anything changed; `None` if `old` is not in this view.
+    pub(super) fn replace(
+        &mut self,
+        old: Option<(&Service, Eligibility)>,
+        new: Option<(&Service, Eligibility)>,
+    ) -> Option<bool> {
+        let same = match (&old, &new) {
+            (None, None) => true,
+            (Some((_, Ok(old))), Some((_, Ok(new)))) => old.is_same(new),
+            (Some((before, Err(old))), Some((after, Err(new)))) => {
+                old == new && before.tags == after.tags
+            }
+            _ => false,
+        };
+        if same {
+            return Some(false);
+        }
+        if let (Some((before, Ok(old))), Some((after, Ok(new)))) = (&old, &new)
+            && old.doubted == new.doubted
+            && old.compare(new).is_eq()
+            && before.tags == after.tags
+        {
+            return self.renew(after, new).map(|()| true);
+        }
+        if let Some((service, eligibility)) = old {
+            self.remove(service, &eligibility)?;
+        }
+        if let Some((service, eligibility)) = new {
+            self.insert(service, &eligibility);
+        }
+        Some(true)
+    }
+
+    /// Puts another view of an instance in its old place.
+    fn renew(&mut self, service: &Service, view: &Arc<InstanceView>) -> Option<()> {
+        self.all.renew(view)?;
+        for tag in tag_keys(&service.tags) {
+            Arc::make_mut(self.by_tag.get_mut(&tag)?).renew(view)?;
+        }
+        Some(())
+    }
+
+    fn insert(&mut self, service: &Service, eligibility: &Eligibility) {
+        self.all.insert(eligibility.clone());
+        for tag in tag_keys(&service.tags) {
+            let subset = self.by_tag.entry(tag).or_default();
+            Arc::make_mut(subset).insert(eligibility.clone());
+        }
+    }
+
+    fn remove(&mut self, service: &Service, eligibility: &Eligibility) -> Option<()> {
+        self.all.remove(eligibility)?;
+        for tag in tag_keys(&service.tags) {
+            let subset = Arc::make_mut(self.by_tag.get_mut(&tag)?);
+            subset.remove(eligibility)?;
+            if subset.registered() == 0 {
+                self.by_tag.remove(&tag);
+            }
+        }
+        Some(())
+    }
+
+    #[cfg(test)]
+    pub(super) fn subsets(&self) -> impl Iterator<Item = (&[u8], &Subset)> {
+        self.by_tag.iter().map(|(tag, subset)| (&**tag, &**subset))
+    }
+}
+
+/// The keys of an instance's tags in a view: each once, without those that no question can name.
+fn tag_keys(tags: &[Arc<str>]) -> Vec<Box<[u8]>> {
+    let mut keys: Vec<Box<[u8]>> = tags
+        .iter()
+        .filter(|tag| tag.len() <= TAG_OCTETS_MAX)
+        .map(|tag| tag.bytes().rev().map(|o| o.to_ascii_lowercase()).collect())
+        .collect();
+    keys.sort_unstable();
+    keys.dedup();
+    keys
+}
+
+/// What `found` says of `.` + `folded` from its end to its start; `false` where that is longer than
+/// any name. Does not allocate.
+pub(super) fn with_reversed_end(folded: &[u8], found: impl FnOnce(&[u8]) -> bool) -> bool {
+    let mut reversed = [b'.'; NAME_OCTETS_MAX];
+    let Some(end) = reversed.get_mut(..=folded.len()) else {
+        return false;
+    };
+    for (to, from) in end.iter_mut().zip(folded.iter().rev()) {
+        *to = *from;
+    }
+    found(end)
+}

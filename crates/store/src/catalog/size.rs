@@ -1,0 +1,120 @@
+//! Estimates how much memory entries take, by what they say.
+//!
+//! The estimate depends on the entry alone, so that servers with equal states have equal figures.
+//! The constants were measured with 50,000 entries of each kind: they stand for the tables, lists and
+//! DNS views of an entry.
+
+use herald_types::{Address, Check, CheckDefinition, Meta, Node, Rest, Service, ServiceName};
+
+use super::operation::Registration;
+
+/// Octets of a node without its texts.
+const NODE: u64 = 1_100;
+/// Octets of a service without its name and its instances.
+const SERVICE: u64 = 750;
+/// Octets of an instance without its texts.
+const INSTANCE: u64 = 900;
+/// Octets of a check without its texts.
+const CHECK: u64 = 400;
+/// Octets of a tag that a service begins to have, without its text.
+const TAG: u64 = 500;
+/// Octets of a pair of texts or of a labelled address.
+const PAIR: u64 = 64;
+/// Octets of an instance's place among those with one of its tags.
+const TAG_PLACE: u64 = 32;
+
+impl Registration {
+    /// Octets that it adds to a state at most, as [`Catalog::octets`](super::Catalog::octets) has them.
+    pub fn octets(&self) -> u64 {
+        let service = self.service.as_ref().map_or(0, of_only_instance);
+        let checks = self.checks.iter().map(of_check);
+        of_node(&self.node) + service + checks.sum::<u64>()
+    }
+}
+
+/// Bytes of an instance that shares neither its name nor a tag with another one.
+pub(super) fn of_only_instance(service: &Service) -> u64 {
+    let tags = service.tags.iter().map(|tag| of_tag(tag));
+    of_service(&service.name) + of_instance(service) + tags.sum::<u64>()
+}
+
+/// Octets of a node without what is on it.
+pub(super) fn of_node(node: &Node) -> u64 {
+    let tagged = node.tagged_addresses.iter();
+    let tagged = tagged.map(|(label, address)| PAIR + len(label) + of_address(address));
+    let texts = len(node.name.as_str()) + of_address(&node.address) + of_meta(&node.meta);
+    // DNS has names and metadata once more, as records.
+    NODE + 2 * texts + tagged.sum::<u64>()
+}
+
+/// Octets of a service without its instances and tags.
+pub(super) fn of_service(name: &ServiceName) -> u64 {
+    // DNS has it once more.
+    SERVICE + 2 * len(name.as_str())
+}
+
+/// Octets of an instance without its checks, and without its name and the texts of its tags, which
+/// its service has once.
+pub(super) fn of_instance(service: &Service) -> u64 {
+    let tagged = service.tagged_addresses.iter().flat_map(|all| all.iter());
+    let tagged = tagged.map(|(label, tagged)| PAIR + len(label) + of_address(&tagged.address));
+    INSTANCE
+        + len(service.id.as_str())
+        + of_address(&service.address)
+        + of_meta(&service.meta)
+        + of_rest(service.rest.as_ref())
+        + TAG_PLACE * count(service.tags.len())
+        + tagged.sum::<u64>()
+}
+
+/// Octets of a check.
+pub(super) fn of_check(check: &Check) -> u64 {
+    CHECK
+        + len(check.id.as_str())
+        + len(&check.name)
+        + len(&check.notes)
+        + len(&check.output)
+        + of_rest(check.rest.as_ref())
+        + check.definition.as_deref().map_or(0, of_definition)
+}
+
+/// Octets of a tag that a service has, on however many instances.
+pub(super) fn of_tag(tag: &str) -> u64 {
+    // The service, the catalog and DNS have a spelling each.
+    TAG + 3 * len(tag)
+}
+
+fn of_definition(definition: &CheckDefinition) -> u64 {
+    let CheckDefinition {
+        http, method, tcp, ..
+    } = definition;
+    let headers = definition.header.iter().map(|(name, values)| {
+        let values = values.iter().map(|value| PAIR + len(value));
+        PAIR + len(name) + values.sum::<u64>()
+    });
+    count(size_of::<CheckDefinition>()) + len(http) + len(method) + len(tcp) + headers.sum::<u64>()
+}
+
+fn of_address(address: &Address) -> u64 {
+    match address {
+        Address::Text(text) => len(text),
+        Address::None | Address::V4(_) | Address::V6(_) => 0,
+    }
+}
+
+fn of_meta(meta: &Meta) -> u64 {
+    let pairs = meta.iter();
+    pairs.map(|(key, value)| PAIR + len(key) + len(value)).sum()
+}
+
+fn of_rest(rest: Option<&Rest>) -> u64 {
+    rest.map_or(0, |rest| count(rest.octets().len()))
+}
+
+fn len(text: &str) -> u64 {
+    count(text.len())
+}
+
+fn count(length: usize) -> u64 {
+    length as u64
+}

@@ -1,0 +1,174 @@
+//! The fields of a snapshot's entries: what the state knows beside the model. As those of the model
+//! they are for ever: see the invariants of `store::stored`.
+
+use std::sync::Arc;
+
+use herald_types::{Index, NodeName};
+
+use super::build::InstanceRow;
+use crate::catalog::instance::{CheckEntry, Instance};
+use crate::catalog::state::{NodeEntry, ServiceEntry, Tables};
+use crate::stored::{Decoder, Encoder, Record, Stored, StoredError, record};
+
+/// Another table, which has one field in the header of a snapshot and one in the entry of each node.
+pub(crate) trait NodeAnnex {
+    fn put_head(&self, fields: &mut Record<'_>);
+
+    fn take_head(&mut self, fields: &mut Decoder<'_>) -> Result<(), StoredError>;
+
+    fn put_row(&self, node: &NodeName, fields: &mut Record<'_>);
+
+    fn take_row(&mut self, node: &NodeName, fields: &mut Decoder<'_>) -> Result<(), StoredError>;
+}
+
+/// Header of a snapshot: the applied index and the indexes of whole tables.
+#[derive(Debug)]
+pub(crate) struct Heads {
+    pub(super) applied: Index,
+    pub(super) tables: Tables,
+}
+
+impl Heads {
+    pub(super) fn put(&self, annex: &impl NodeAnnex, fields: &mut Record<'_>) {
+        let tables = &self.tables;
+        fields.required(&self.applied);
+        fields.required(&tables.nodes);
+        fields.required(&tables.services);
+        fields.required(&tables.checks);
+        fields.required(&tables.node_extinction);
+        fields.required(&tables.service_extinction);
+        annex.put_head(fields);
+        fields.field(&tables.instance_changes);
+    }
+
+    pub(super) fn take(
+        from: &mut Decoder<'_>,
+        annex: &mut impl NodeAnnex,
+    ) -> Result<Self, StoredError> {
+        from.record("octets after the last index of a table", |fields| {
+            let applied = fields.required()?;
+            let mut tables = Tables {
+                nodes: fields.required()?,
+                services: fields.required()?,
+                checks: fields.required()?,
+                node_extinction: fields.required()?,
+                service_extinction: fields.required()?,
+                instance_changes: 0,
+            };
+            annex.take_head(fields)?;
+            tables.instance_changes = fields.field()?;
+            Ok(Self { applied, tables })
+        })
+    }
+}
+
+/// How much there is.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Counts {
+    pub(super) services: u64,
+    pub(super) nodes: u64,
+    pub(super) instances: u64,
+    pub(super) checks: u64,
+    /// Entries of later tables.
+    pub(crate) later: u64,
+}
+
+record!(Counts, "octets after the last number of entries" {
+    services: required,
+    nodes: required,
+    instances: required,
+    checks: required,
+    later: field,
+});
+
+pub(super) fn put_service(service: &ServiceEntry, fields: &mut Record<'_>) {
+    fields.required(&service.name);
+    fields.required(&service.instances_index);
+    fields.required(&service.checks_index);
+    fields.required(&service.health_index);
+}
+
+pub(super) fn take_service(from: &mut Decoder<'_>) -> Result<ServiceEntry, StoredError> {
+    from.record("octets after the last index of a service", |fields| {
+        let mut entry = ServiceEntry::new(fields.required()?, Arc::default(), fields.required()?);
+        entry.checks_index = fields.required()?;
+        entry.health_index = fields.required()?;
+        Ok(entry)
+    })
+}
+
+/// An entry of the section of nodes: each begins with its number.
+#[derive(Debug)]
+pub(super) enum NodePart {
+    Node(NodeEntry),
+    Instance(InstanceRow),
+    Check(CheckEntry),
+}
+
+const NODE: u16 = 1;
+const INSTANCE: u16 = 2;
+const CHECK: u16 = 3;
+
+pub(super) fn put_node(entry: &NodeEntry, annex: &impl NodeAnnex, fields: &mut Record<'_>) {
+    fields.required(&NODE);
+    fields.required(&*entry.node);
+    fields.required(&entry.create_index);
+    fields.required(&entry.modify_index);
+    fields.required(&entry.services_index);
+    fields.required(&entry.checks_index);
+    annex.put_row(&entry.node.name, fields);
+    fields.field(&entry.doubted);
+}
+
+pub(super) fn put_instance(instance: &Instance, fields: &mut Record<'_>) {
+    fields.required(&INSTANCE);
+    fields.required(&*instance.service);
+    fields.required(&instance.create_index);
+    fields.required(&instance.modify_index);
+}
+
+pub(super) fn put_check(entry: &CheckEntry, fields: &mut Record<'_>) {
+    fields.required(&CHECK);
+    fields.required(&entry.check);
+    fields.required(&entry.create_index);
+    fields.required(&entry.modify_index);
+    fields.field(&entry.since);
+}
+
+impl NodePart {
+    pub(super) fn take(
+        from: &mut Decoder<'_>,
+        annex: &mut impl NodeAnnex,
+    ) -> Result<Self, StoredError> {
+        from.record("octets after the last field of an entry", |fields| {
+            Ok(match u16::take(fields)? {
+                NODE => Self::Node(take_node(fields, annex)?),
+                INSTANCE => Self::Instance(InstanceRow {
+                    service: fields.required()?,
+                    create_index: fields.required()?,
+                    modify_index: fields.required()?,
+                }),
+                CHECK => Self::Check(CheckEntry {
+                    check: fields.required()?,
+                    create_index: fields.required()?,
+                    modify_index: fields.required()?,
+                    since: fields.field()?,
+                }),
+                number => return Err(StoredError::newer("kind of entry on a node", number)),
+            })
+        })
+    }
+}
+
+fn take_node(
+    fields: &mut Decoder<'_>,
+    annex: &mut impl NodeAnnex,
+) -> Result<NodeEntry, StoredError> {
+    let mut entry = NodeEntry::new(fields.required()?, Arc::default(), fields.required()?);
+    entry.modify_index = fields.required()?;
+    entry.services_index = fields.required()?;
+    entry.checks_index = fields.required()?;
+    annex.take_row(&entry.node.name, fields)?;
+    entry.doubted = fields.field()?;
+    Ok(entry)
+}

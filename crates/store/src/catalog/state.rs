@@ -1,0 +1,439 @@
+//! One immutable state of the catalog, as HTTP reads it. Cloning is O(1).
+//!
+//! Owns the shape of the state and its reads; `edit` changes it and keeps it consistent.
+//!
+//! **Invariant**: an instance is in its node's set and in its service's set, the same `Arc` in
+//! both; a check of an instance is in the instance's list and in its node's set, again the same.
+//! **Invariant**: no service without instances.
+//! **Invariant**: instances do not hold their node: reads look it up, so that a change of a node
+//! does not rewrite what runs on it.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use imbl::{OrdMap, OrdSet};
+
+use herald_types::{
+    CheckId, Index, Node, NodeId, NodeName, Rest, SERF_HEALTH, Service, ServiceId, ServiceName,
+    Status,
+};
+
+use super::instance::{CheckEntry, CheckSummary, Instance};
+use super::keyed::{AddressEntry, ByCheckId, ById, ByOwner, Multiset, first};
+use super::keys::WatchKey;
+use super::operation::{Deregistration, Registration};
+use super::service_view::ServiceView;
+use super::size;
+use super::slot::Slot;
+use super::tally::Tally;
+use super::view::{Eligibility, Exclusion, NodeView, instance_view};
+
+/// A whole catalog at one index.
+#[derive(Clone, Debug, Default)]
+pub struct Catalog {
+    pub(super) tables: Tables,
+    pub(super) tally: Tally,
+    pub(super) nodes: OrdMap<NodeName, Arc<NodeEntry>>,
+    pub(super) ids: OrdMap<NodeId, NodeName>,
+    pub(super) services: OrdMap<ServiceName, Arc<ServiceEntry>>,
+    /// Nodes by address.
+    pub(super) node_addresses: OrdSet<AddressEntry<NodeName>>,
+    /// Services by the instances' own addresses.
+    pub(super) service_addresses: Multiset<AddressEntry<ServiceName>>,
+    /// Tags in use, in ASCII lower case: how many spellings in how many services.
+    pub(super) tags: Multiset<Arc<str>>,
+    /// Names of nodes that have dots, in ASCII lower case and reversed, so that those with an equal
+    /// end stand side by side.
+    pub(super) dotted_nodes: OrdSet<Box<[u8]>>,
+}
+
+/// Indexes of whole tables.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Tables {
+    pub(super) nodes: Index,
+    pub(super) services: Index,
+    pub(super) checks: Index,
+    /// When a node last went, by removal or a new name.
+    pub(super) node_extinction: Index,
+    /// When the last instance of a service last went.
+    pub(super) service_extinction: Index,
+    /// Number of indexes at which instances of services changed.
+    pub(super) instance_changes: u64,
+}
+
+/// A node and everything on it.
+#[derive(Clone, Debug)]
+pub struct NodeEntry {
+    /// The node.
+    pub node: Arc<Node>,
+    /// Index that created the node.
+    pub create_index: Index,
+    /// Index that last changed the node itself.
+    pub modify_index: Index,
+    pub(super) services_index: Index,
+    pub(super) checks_index: Index,
+    pub(super) instances: OrdSet<ById>,
+    /// All checks: the node's own and those of its instances.
+    pub(super) checks: OrdSet<ByCheckId>,
+    /// The node's own checks.
+    pub(super) own_checks: OrdSet<ByCheckId>,
+    /// What the node's own checks say together.
+    pub(super) standing: CheckSummary,
+    /// Whether its agent is unreachable, though gossip has not declared it dead. Its instances are
+    /// answered only where a service has no others.
+    pub doubted: bool,
+    pub(super) view: Arc<NodeView>,
+    pub(super) slot: Arc<Slot<NodeView>>,
+}
+
+impl NodeEntry {
+    /// Estimates the octets of the node itself, or of one service or check on it; 0 if that is missing.
+    pub fn octets_of(&self, entry: &Deregistration) -> u64 {
+        let with_tags = |instance: &Arc<Instance>| {
+            let tags = instance.service.tags.iter().map(|tag| tag.len() as u64);
+            size::of_instance(&instance.service) + tags.sum::<u64>()
+        };
+        match entry {
+            Deregistration::Node(_) => size::of_node(&self.node),
+            Deregistration::Service(_, id) => self.instance(id).map_or(0, with_tags),
+            // A check is shown with the tags of its service.
+            Deregistration::Check(_, id) => self.check(id).map_or(0, |it| {
+                size::of_check(&it.check) + self.owner_of(it).map_or(0, with_tags)
+            }),
+        }
+    }
+
+    /// Bytes by which the entries of `registration` exceed those that they replace here. A new check counts
+    /// only beyond `free_bytes`.
+    pub fn growth(&self, registration: &Registration, free_bytes: u64) -> u64 {
+        let node = (!registration.skip_node_update)
+            .then(|| (size::of_node(&self.node), size::of_node(&registration.node)));
+        let service = registration.service.iter().filter_map(|new| {
+            let old = &self.instance(&new.id)?.service;
+            Some((size::of_only_instance(old), size::of_only_instance(new)))
+        });
+        let checks = registration.checks.iter().map(|new| {
+            let (old, new) = (self.check(&new.id), size::of_check(new));
+            (
+                old.map_or(new.min(free_bytes), |it| size::of_check(&it.check)),
+                new,
+            )
+        });
+        let sizes = node.into_iter().chain(service).chain(checks);
+        let (old, new) = sizes.fold((0, 0), |sums, (old, new)| (sums.0 + old, sums.1 + new));
+        new.saturating_sub(old)
+    }
+
+    /// Makes the entry of a node with nothing on it, created at `index`.
+    pub(super) fn new(node: Node, slot: Arc<Slot<NodeView>>, index: Index) -> Self {
+        Self {
+            view: Arc::new(NodeView::new(&node)),
+            node: Arc::new(node),
+            create_index: index,
+            modify_index: index,
+            services_index: index,
+            checks_index: index,
+            instances: OrdSet::new(),
+            checks: OrdSet::new(),
+            own_checks: OrdSet::new(),
+            standing: CheckSummary::GOOD,
+            doubted: false,
+            slot,
+        }
+    }
+
+    /// Gives the node as DNS sees it.
+    pub fn view(&self) -> &Arc<NodeView> {
+        &self.view
+    }
+    /// Instances on this node, by id.
+    pub fn instances(&self) -> impl Iterator<Item = &Arc<Instance>> {
+        self.instances.iter().map(|ById(instance)| instance)
+    }
+    /// One instance.
+    pub fn instance(&self, id: &ServiceId) -> Option<&Arc<Instance>> {
+        self.instances.get(id).map(|ById(instance)| instance)
+    }
+    /// All checks on this node: its own and those of its instances, by id.
+    pub fn checks(&self) -> impl Iterator<Item = &Arc<CheckEntry>> {
+        self.checks.iter().map(|ByCheckId(check)| check)
+    }
+    /// Checks of the node itself, by id.
+    pub fn node_checks(&self) -> impl Iterator<Item = &Arc<CheckEntry>> {
+        self.own_checks.iter().map(|ByCheckId(check)| check)
+    }
+    /// The instance that a check of this node belongs to; `None` for the node's own.
+    pub fn owner_of(&self, entry: &CheckEntry) -> Option<&Arc<Instance>> {
+        let service = entry.check.service_id.as_ref();
+        service.and_then(|id| self.instance(id))
+    }
+    /// Whether the gossip pool has lost the node's agent.
+    pub fn has_failed(&self) -> bool {
+        let health = SERF_HEALTH.parse().ok().and_then(|id| self.check(&id));
+        health.is_some_and(|entry| entry.check.status == Status::Critical)
+    }
+    /// Finds the node's own check that explains best why it is not passing.
+    pub fn fault(&self) -> Option<&CheckEntry> {
+        CheckEntry::worst(self.node_checks())
+    }
+    /// Finds that check for an instance on this node: the node's, unless one of its own is worse.
+    pub fn fault_of<'a>(&'a self, instance: &'a Instance) -> Option<&'a CheckEntry> {
+        let both = [CheckEntry::worst(&instance.checks), self.fault()];
+        both.into_iter().flatten().max_by_key(|it| it.check.status)
+    }
+    /// One check.
+    pub fn check(&self, id: &CheckId) -> Option<&Arc<CheckEntry>> {
+        self.checks.get(id).map(|ByCheckId(check)| check)
+    }
+}
+
+/// All instances of one service name.
+#[derive(Clone, Debug)]
+pub struct ServiceEntry {
+    /// The name, in the spelling of its first registration.
+    pub name: ServiceName,
+    pub(super) instances_index: Index,
+    pub(super) checks_index: Index,
+    pub(super) health_index: Index,
+    pub(super) instances: OrdSet<ByOwner>,
+    /// Tags in registered spelling: on how many instances.
+    pub(super) tags: Multiset<Arc<str>>,
+    pub(super) slot: Arc<Slot<ServiceView>>,
+}
+
+impl ServiceEntry {
+    /// A service without instances.
+    pub(super) fn new(name: ServiceName, slot: Arc<Slot<ServiceView>>, index: Index) -> Self {
+        Self {
+            name,
+            instances_index: index,
+            checks_index: index,
+            health_index: index,
+            instances: OrdSet::new(),
+            tags: Multiset::default(),
+            slot,
+        }
+    }
+
+    /// Makes the whole view for DNS; `node` finds the node of an instance.
+    pub(super) fn view<'a>(
+        &self,
+        node: impl Fn(&NodeName) -> Option<&'a Arc<NodeEntry>>,
+    ) -> ServiceView {
+        // An instance always has a node: see `edit`.
+        let part = |it: &Instance| Some(eligibility(node(&it.node)?, it));
+        let parts = self
+            .instances()
+            .filter_map(|it| Some((&*it.service, part(it)?)));
+        ServiceView::build(&self.name, self.len(), parts)
+    }
+
+    /// Takes names and tags from what is stored already where they are equal, so that they are in
+    /// memory once.
+    pub(super) fn share_parts(&self, service: &mut Service) {
+        let neighbour = self.instances.get_max();
+        self.share_with(neighbour.map(|ByOwner(neighbour)| neighbour), service);
+    }
+
+    /// Shares the name and tags of `service` with this entry, or with `neighbour` if all tags are
+    /// equal.
+    pub(super) fn share_with(&self, neighbour: Option<&Arc<Instance>>, service: &mut Service) {
+        if self.name.same_spelling(&service.name) {
+            service.name = self.name.clone();
+        }
+        let known = neighbour.and_then(|neighbour| neighbour.service.rest.as_ref());
+        Rest::share(&mut service.rest, known);
+        let neighbour = neighbour.filter(|neighbour| neighbour.service.tags == service.tags);
+        if let Some(neighbour) = neighbour {
+            service.tags = Arc::clone(&neighbour.service.tags);
+        } else {
+            let held = |tag: &Arc<str>| Arc::clone(self.tags.held(tag).unwrap_or(tag));
+            service.tags = service.tags.iter().map(held).collect();
+        }
+    }
+
+    /// Instances by node name, then id.
+    pub fn instances(&self) -> impl Iterator<Item = &Arc<Instance>> {
+        self.instances.iter().map(|ByOwner(instance)| instance)
+    }
+    /// Number of instances.
+    pub fn len(&self) -> usize {
+        self.instances.len()
+    }
+    /// Whether there are none; never so in a published state.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+    /// Distinct tags over all instances, sorted, in registered spelling.
+    pub fn tags(&self) -> Vec<Arc<str>> {
+        self.tags.keys().cloned().collect()
+    }
+}
+
+impl Catalog {
+    /// The last index that changed what a read of `key` can see; at least 1. A service that does
+    /// not exist has the index at which any service last went (the extinction index) if one ever
+    /// did, else that of the services table; likewise a node.
+    pub fn index_of(&self, key: &WatchKey) -> Index {
+        let tables = &self.tables;
+        let index = match key {
+            WatchKey::Nodes => tables.nodes,
+            WatchKey::Services => tables.services,
+            WatchKey::Checks => tables.checks,
+            WatchKey::NodeServices(name) => self.node_index(name, |node| node.services_index),
+            WatchKey::NodeChecks(name) => self.node_index(name, |node| node.checks_index),
+            WatchKey::ServiceInstances(name) => {
+                self.service_index(name, |service| service.instances_index)
+            }
+            WatchKey::ServiceChecks(name) => {
+                self.service_index(name, |service| service.checks_index)
+            }
+            WatchKey::ServiceHealth(name) => {
+                self.service_index(name, |service| service.health_index)
+            }
+        };
+        index.max(Index(1))
+    }
+
+    /// All nodes by name.
+    pub fn nodes(&self) -> impl Iterator<Item = &Arc<NodeEntry>> {
+        self.nodes.values()
+    }
+    /// One node by name.
+    pub fn node(&self, name: &NodeName) -> Option<&Arc<NodeEntry>> {
+        self.nodes.get(name)
+    }
+    /// One node by id.
+    pub fn node_by_id(&self, id: NodeId) -> Option<&Arc<NodeEntry>> {
+        self.nodes.get(self.ids.get(&id)?)
+    }
+    /// All services by name.
+    pub fn services(&self) -> impl Iterator<Item = &Arc<ServiceEntry>> {
+        self.services.values()
+    }
+    /// One service by name.
+    pub fn service(&self, name: &ServiceName) -> Option<&Arc<ServiceEntry>> {
+        self.services.get(name)
+    }
+
+    /// Orders the tags in a list of services differently after each change of any instance.
+    ///
+    /// Clients that watch this list compare it with the last one, and would sleep through a new
+    /// instance with the tags of the others. The number of changes is written into the list as into
+    /// digits: each service has as many as it has tags, by how many places they are turned.
+    pub fn turned<K, T>(
+        &self,
+        services: impl Iterator<Item = (K, Vec<T>)>,
+    ) -> impl Iterator<Item = (K, Vec<T>)> {
+        let mut number = self.tables.instance_changes;
+        services.map(move |(name, mut tags)| {
+            let digits = tags.len().max(1) as u64;
+            let places = usize::try_from(number % digits).unwrap_or_default();
+            tags.rotate_left(places);
+            number /= digits;
+            (name, tags)
+        })
+    }
+
+    /// All checks with this status, or all, in order of node name and check id; each with the
+    /// instance it belongs to.
+    pub fn checks_in(
+        &self,
+        status: Option<Status>,
+    ) -> impl Iterator<Item = (&Arc<NodeEntry>, &Arc<CheckEntry>, Option<&Arc<Instance>>)> {
+        self.nodes().flat_map(move |node| {
+            let wanted = move |entry: &&Arc<CheckEntry>| {
+                status.is_none_or(|status| entry.check.status == status)
+            };
+            node.checks()
+                .filter(wanted)
+                .map(move |entry| (node, entry, node.owner_of(entry)))
+        })
+    }
+
+    /// Finds the owner of an address: the first node by name, else one instance by its own address.
+    /// Tagged addresses are not searched, and an IPv4-mapped address counts as IPv4.
+    pub fn owner_of(&self, ip: IpAddr) -> Option<AddressOwner> {
+        let node = self.node_addresses.get_next(&first(ip));
+        if let Some(name) = node.and_then(|entry| entry.owner_of(ip)) {
+            return Some(AddressOwner::Node(name.clone()));
+        }
+        let service = self.service_addresses.at_or_after(&first(ip))?;
+        let name = service.owner_of(ip)?;
+        Some(AddressOwner::Service(name.clone()))
+    }
+
+    /// Number of nodes, in O(1) as all of these.
+    pub fn node_count(&self) -> usize {
+        self.nodes.len()
+    }
+
+    /// Number of service names.
+    pub fn service_count(&self) -> usize {
+        self.services.len()
+    }
+
+    /// Number of service instances.
+    pub fn instance_count(&self) -> u64 {
+        self.tally.instances
+    }
+
+    /// Octets of memory that all entries take, as the module `size` estimates them: equal on all
+    /// servers that have applied the same log.
+    pub fn octets(&self) -> u64 {
+        self.tally.octets
+    }
+
+    /// Number of nodes that are doubted.
+    pub fn doubted_count(&self) -> u64 {
+        self.tally.doubted
+    }
+
+    /// Number of checks with this status.
+    pub fn check_count(&self, status: Status) -> u64 {
+        match status {
+            Status::Passing => self.tally.passing,
+            Status::Warning => self.tally.warning,
+            Status::Critical => self.tally.critical,
+        }
+    }
+
+    fn node_index(&self, name: &NodeName, index: impl Fn(&NodeEntry) -> Index) -> Index {
+        let gone = match self.tables.node_extinction {
+            Index::ZERO => self.tables.nodes,
+            extinction => extinction,
+        };
+        self.node(name).map_or(gone, |node| index(node))
+    }
+
+    fn service_index(&self, name: &ServiceName, index: impl Fn(&ServiceEntry) -> Index) -> Index {
+        let gone = match self.tables.service_extinction {
+            Index::ZERO => self.tables.services,
+            extinction => extinction,
+        };
+        self.service(name).map_or(gone, |service| index(service))
+    }
+}
+
+/// Answer of a reverse lookup.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AddressOwner {
+    /// A node has the address.
+    Node(NodeName),
+    /// An instance of this service has it as its own address.
+    Service(ServiceName),
+}
+
+/// What DNS needs of `instance`, which runs on `node`.
+///
+/// # Errors
+/// Why it is in no answer.
+pub fn eligibility(node: &NodeEntry, instance: &Instance) -> Eligibility {
+    let standing = node.standing.and(CheckSummary::of(&instance.checks));
+    match standing.worst {
+        _ if standing.maintenance => Err(Exclusion::Maintenance),
+        Status::Critical => Err(Exclusion::Critical),
+        Status::Passing => instance_view(&node.view, node.doubted, &instance.service, false),
+        Status::Warning => instance_view(&node.view, node.doubted, &instance.service, true),
+    }
+}

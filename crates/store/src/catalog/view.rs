@@ -1,0 +1,291 @@
+//! The views of nodes and instances for DNS.
+//!
+//! Owns which addresses, target, weight and standing an instance has; `subset` keeps the views in
+//! order, `publish` decides when to make new ones.
+
+use std::cmp::Ordering;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
+
+use herald_types::{Address, Node, NodeName, Service, ServiceId};
+
+use super::rdata;
+
+/// The view of a node for DNS.
+#[derive(Debug)]
+pub struct NodeView {
+    /// Name in registered spelling.
+    pub name: NodeName,
+    /// The name's labels in wire format, without the root; `None` where they cannot be encoded.
+    pub labels: Option<Box<[u8]>>,
+    /// Address for A: `lan_ipv4`, else the address if it is IPv4.
+    pub v4: Option<Ipv4Addr>,
+    /// Address for AAAA: `lan_ipv6`, else the address if it is IPv6.
+    pub v6: Option<Ipv6Addr>,
+    /// Address for ANY and for the glue of SRV: `lan_ipv6`, else `lan_ipv4`, else the address.
+    pub any: Option<IpAddr>,
+    /// The address when it is a host name: labels in wire format with the root, in registered case.
+    pub host: Option<Box<[u8]>>,
+    /// RDATA of one TXT record per metadata pair (RFC 1464 `key=value`), already split into
+    /// character-strings.
+    pub txt: Box<[Box<[u8]>]>,
+}
+
+/// The target of an instance's SRV record.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Target {
+    /// Own address: `<hex>.addr.<dc>.<domain>`.
+    V4(Ipv4Addr),
+    /// Own address: `<hex>.addr.<dc>.<domain>`.
+    V6(Ipv6Addr),
+    /// No own address: `<node>.node.<dc>.<domain>`.
+    Node,
+    /// Its address, or that of its node, is a host name: labels in wire format with the root.
+    Host(Box<[u8]>),
+}
+
+/// Which address records an instance can give. The order is that of `Eligible::instances`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Family {
+    /// Only A.
+    V4,
+    /// A and AAAA (tagged addresses of both families).
+    Both,
+    /// Only AAAA.
+    V6,
+    /// None: the address is a host name.
+    Host,
+}
+
+/// The view of one eligible instance for DNS.
+#[derive(Debug)]
+pub struct InstanceView {
+    /// Its node.
+    pub node: Arc<NodeView>,
+    /// Its id.
+    pub id: ServiceId,
+    /// Its tags in registered spelling.
+    pub tags: Arc<[Arc<str>]>,
+    /// Address for A.
+    pub v4: Option<Ipv4Addr>,
+    /// Address for AAAA.
+    pub v6: Option<Ipv6Addr>,
+    /// What SRV points to.
+    pub target: Target,
+    /// Port.
+    pub port: u16,
+    /// The weight that its state calls for.
+    pub weight: u16,
+    /// Whether any check of it or of its node warns.
+    pub warning: bool,
+    /// Whether its node is doubted: see [`super::NodeEntry::doubted`].
+    pub doubted: bool,
+}
+
+/// The reason why a registered instance is in no answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Exclusion {
+    /// A check is critical.
+    Critical,
+    /// It or its node is in maintenance.
+    Maintenance,
+    /// No message could carry its record.
+    Unencodable,
+}
+
+/// Whether an instance may be answered.
+pub type Eligibility = Result<Arc<InstanceView>, Exclusion>;
+
+impl NodeView {
+    pub(super) fn new(node: &Node) -> Self {
+        let tagged = |label| node.tagged_addresses.get(label);
+        let addresses = Addresses::new(&node.address, tagged("lan_ipv4"), tagged("lan_ipv6"));
+        Self {
+            labels: rdata::labels(node.name.as_str()),
+            name: node.name.clone(),
+            v4: addresses.v4,
+            v6: addresses.v6,
+            any: addresses.any,
+            host: node.address.host().and_then(rdata::host),
+            txt: node
+                .meta
+                .iter()
+                .filter_map(|(key, value)| rdata::txt(key, value))
+                .collect(),
+        }
+    }
+
+    /// Returns the host name that the node's name is an alias of, if it has no IP address.
+    ///
+    /// SRV records point there, since their target must not be an alias (RFC 2782).
+    pub fn alias(&self) -> Option<&[u8]> {
+        self.host.as_deref().filter(|_| self.any.is_none())
+    }
+}
+
+impl InstanceView {
+    /// Makes the view of an instance that a prepared query has selected.
+    ///
+    /// Only its weight tells that a check `warns`: the query has decided about health and doubts.
+    ///
+    /// # Errors
+    /// [`Exclusion::Unencodable`].
+    pub fn selected(node: &Node, service: &Service, warns: bool) -> Eligibility {
+        let mut view = instance_view(&Arc::new(NodeView::new(node)), false, service, warns)?;
+        if let Some(view) = Arc::get_mut(&mut view) {
+            view.warning = false;
+        }
+        Ok(view)
+    }
+
+    /// Which address records it can give.
+    pub fn family(&self) -> Family {
+        match (self.v4, self.v6) {
+            (Some(_), None) => Family::V4,
+            (Some(_), Some(_)) => Family::Both,
+            (None, Some(_)) => Family::V6,
+            (None, None) => Family::Host,
+        }
+    }
+
+    /// Address for ANY and for the glue of SRV; `None` for a host name.
+    pub fn any(&self) -> Option<IpAddr> {
+        match &self.target {
+            Target::V4(ip) => Some(IpAddr::V4(*ip)),
+            Target::V6(ip) => Some(IpAddr::V6(*ip)),
+            Target::Node => self.node.any,
+            Target::Host(_) => self.v4.map(IpAddr::V4).or(self.v6.map(IpAddr::V6)),
+        }
+    }
+
+    /// The host name that its address is, in wire format with the root.
+    pub fn host(&self) -> Option<&[u8]> {
+        match &self.target {
+            Target::Host(host) => Some(host),
+            Target::Node => self.node.host.as_deref(),
+            Target::V4(_) | Target::V6(_) => None,
+        }
+    }
+
+    /// Order by address within one family.
+    pub(super) fn compare_address(&self, other: &Self) -> Ordering {
+        let by_ip = (self.v4, self.v6).cmp(&(other.v4, other.v6));
+        by_ip.then_with(|| match self.family() {
+            Family::Host => folded(self.host()).cmp(folded(other.host())),
+            Family::V4 | Family::Both | Family::V6 => Ordering::Equal,
+        })
+    }
+
+    /// As [`Self::compare_address`], but by the IPv4 address alone where there are two: members of
+    /// a family that are equal in this give an equal record.
+    pub(super) fn compare_record(&self, other: &Self) -> Ordering {
+        match self.family() {
+            Family::Both => self.v4.cmp(&other.v4),
+            Family::V4 | Family::V6 | Family::Host => self.compare_address(other),
+        }
+    }
+
+    /// Order of `Eligible::instances`.
+    pub(super) fn compare(&self, other: &Self) -> Ordering {
+        (self.family(), self.warning)
+            .cmp(&(other.family(), other.warning))
+            .then_with(|| self.compare_address(other))
+            .then_with(|| self.port.cmp(&other.port))
+            .then_with(|| self.node.name.cmp(&other.node.name))
+            .then_with(|| self.id.cmp(&other.id))
+    }
+
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.node, &other.node)
+            && self.id.same_spelling(&other.id)
+            && self.tags == other.tags
+            && (self.v4, self.v6, &self.target) == (other.v4, other.v6, &other.target)
+            && (self.port, self.weight) == (other.port, other.weight)
+            && (self.warning, self.doubted) == (other.warning, other.doubted)
+    }
+}
+
+fn folded(host: Option<&[u8]>) -> impl Iterator<Item = u8> {
+    let octets = host.unwrap_or_default().iter();
+    octets.map(u8::to_ascii_lowercase)
+}
+
+/// The addresses of a node or service for each type of question.
+struct Addresses {
+    v4: Option<Ipv4Addr>,
+    v6: Option<Ipv6Addr>,
+    any: Option<IpAddr>,
+}
+
+impl Addresses {
+    fn new(address: &Address, lan_v4: Option<&Address>, lan_v6: Option<&Address>) -> Self {
+        let lan_v4 = lan_v4.and_then(v4_of);
+        let lan_v6 = lan_v6.and_then(v6_of);
+        Self {
+            v4: lan_v4.or_else(|| v4_of(address)),
+            v6: lan_v6.or_else(|| v6_of(address)),
+            any: lan_v6
+                .map(IpAddr::V6)
+                .or(lan_v4.map(IpAddr::V4))
+                .or_else(|| address.ip()),
+        }
+    }
+}
+
+fn v4_of(address: &Address) -> Option<Ipv4Addr> {
+    match address.ip() {
+        Some(IpAddr::V4(ip)) => Some(ip),
+        Some(IpAddr::V6(_)) | None => None,
+    }
+}
+
+fn v6_of(address: &Address) -> Option<Ipv6Addr> {
+    match address.ip() {
+        Some(IpAddr::V6(ip)) => Some(ip),
+        Some(IpAddr::V4(_)) | None => None,
+    }
+}
+
+/// Makes the view of an instance without a critical check.
+pub(super) fn instance_view(
+    node: &Arc<NodeView>,
+    doubted: bool,
+    service: &Service,
+    warning: bool,
+) -> Eligibility {
+    let tagged = |label| Some(&service.tagged_addresses.as_ref()?.get(label)?.address);
+    let own = Addresses::new(&service.address, tagged("lan_ipv4"), tagged("lan_ipv6"));
+    let host = service.address.host();
+    let target = match (own.any, host) {
+        (Some(IpAddr::V4(ip)), _) => Target::V4(ip),
+        (Some(IpAddr::V6(ip)), _) => Target::V6(ip),
+        (None, Some(host)) => Target::Host(rdata::host(host).ok_or(Exclusion::Unencodable)?),
+        (None, None) => node
+            .alias()
+            .map_or(Target::Node, |host| Target::Host(host.into())),
+    };
+    // What the service leaves open is its node's; a host name leaves nothing open.
+    let from_node = service.address.is_none();
+    let view = InstanceView {
+        id: service.id.clone(),
+        tags: Arc::clone(&service.tags),
+        v4: own.v4.or(node.v4.filter(|_| from_node)),
+        v6: own.v6.or(node.v6.filter(|_| from_node)),
+        target,
+        port: service.port,
+        weight: if warning {
+            service.weights.warning
+        } else {
+            service.weights.passing
+        },
+        warning,
+        doubted,
+        node: Arc::clone(node),
+    };
+    let without_labels = view.target == Target::Node && node.labels.is_none();
+    let without_address = view.family() == Family::Host && view.host().is_none();
+    if without_labels || without_address {
+        return Err(Exclusion::Unencodable);
+    }
+    Ok(Arc::new(view))
+}

@@ -1,0 +1,65 @@
+//! The figures of the tables, read from the newest state when they are asked for.
+
+use herald_base::metrics::Metrics;
+use herald_types::Status;
+
+use crate::{Reader, query};
+
+/// Shows how much the tables hold.
+#[expect(clippy::cast_precision_loss, reason = "figures to be shown")]
+pub fn show(reader: &Reader, metrics: &Metrics) {
+    let show = |name, help, read: fn(&Reader) -> f64| {
+        let reader = reader.clone();
+        metrics.show(name, help, move || read(&reader));
+    };
+    let help = "Nodes in the catalog";
+    show("catalog_nodes", help, |it| it.catalog().node_count() as f64);
+    let help = "Nodes whose agents the servers cannot reach, though nobody has declared them dead";
+    show("catalog_nodes_doubted", help, |it| {
+        it.catalog().doubted_count() as f64
+    });
+    let help = "Service names in the catalog";
+    show("catalog_services", help, |it| {
+        it.catalog().service_count() as f64
+    });
+    let help = "Service instances in the catalog";
+    show("catalog_instances", help, |it| {
+        it.catalog().instance_count() as f64
+    });
+    let (store, help) = (reader.clone(), "Checks in the catalog, by status");
+    metrics.show_each("catalog_checks", help, "status", move || {
+        let state = store.catalog();
+        [Status::Passing, Status::Warning, Status::Critical]
+            .map(|status| (status.as_str(), state.check_count(status) as f64))
+    });
+    let help = "Memory that the catalog takes, in octets, as each server estimates it alike";
+    show("catalog_octets", help, |it| it.catalog().octets() as f64);
+    let help = "Position in the log up to which the catalog is published";
+    show("catalog_index", help, |it| it.applied().0 as f64);
+    show("kv_entries", "Keys", |it| {
+        it.state().keys.entries.count() as f64
+    });
+    let help = "Keys that a session has locked";
+    show("kv_locks", help, |it| it.state().keys.lock_count() as f64);
+    let help = "Keys whose lock-delay is in force";
+    show("kv_lock_delays", help, |it| {
+        it.state().keys.delays.count() as f64
+    });
+    let help = "Memory that keys and values take, in octets, as each server estimates it alike";
+    show("kv_octets", help, |it| it.state().keys.octets() as f64);
+    show("sessions", "Sessions", |it| {
+        it.state().sessions.count() as f64
+    });
+    let help = "Memory that sessions take, in octets, as each server estimates it alike";
+    show("session_octets", help, |it| {
+        it.state().sessions.octets() as f64
+    });
+    show("history_entries", "Changes that the history holds", |it| {
+        it.state().history.count() as f64
+    });
+    show("prepared_queries", "Prepared queries", |it| {
+        it.state().queries.count() as f64
+    });
+    let help = "Prepared queries beyond which new ones are refused";
+    show("prepared_queries_max", help, |_| query::COUNT_MAX as f64);
+}

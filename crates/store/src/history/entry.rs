@@ -1,0 +1,206 @@
+//! One entry of the history, and which entries a change of the catalog leaves.
+
+use std::net::SocketAddr;
+
+use herald_types::excerpt::head;
+use herald_types::{
+    Check, CheckId, Index, Node, NodeName, Service, ServiceId, ServiceName, Status, Timestamp,
+};
+
+use self::word::{ALIVE, DOUBTED, FAILED, LEFT, MAINTENANCE, REACHABLE};
+use crate::catalog::{CheckEntry, Transition, Versions};
+use crate::stored::{Decoder, Encoder, Stored, StoredError, numbered, record};
+
+/// Most octets of each text of an entry.
+const TEXT_OCTETS_MAX: usize = 256;
+
+/// The states in [`Entry::from`] and [`Entry::to`] that are no status of a check.
+pub mod word {
+    /// A node or an instance is in maintenance, or drained.
+    pub const MAINTENANCE: &str = "maintenance";
+    /// A member answers.
+    pub const ALIVE: &str = "alive";
+    /// Gossip has declared a member dead.
+    pub const FAILED: &str = "failed";
+    /// A member has left, or was removed.
+    pub const LEFT: &str = "left";
+    /// The servers cannot reach a member.
+    pub const DOUBTED: &str = "doubted";
+    /// The servers reach a doubted member again.
+    pub const REACHABLE: &str = "reachable";
+}
+
+/// One change.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Entry {
+    /// Counts the entries of the cluster, from 1.
+    pub id: u64,
+    /// Position of its command in the log.
+    pub index: Index,
+    /// When the leader took that command, by the leader's clock.
+    pub time: Timestamp,
+    /// What has changed.
+    pub kind: Kind,
+    /// The node that has changed, or on which something has.
+    pub node: NodeName,
+    /// The instance that has changed, or whose check has.
+    pub instance: Option<(ServiceName, ServiceId)>,
+    /// The check that has changed.
+    pub check: Option<CheckId>,
+    /// The state before; empty if there was none. Its meaning depends on the kind.
+    pub from: Box<str>,
+    /// The state after; empty if there is none.
+    pub to: Box<str>,
+    /// The beginning of a check's output, the tags of an instance, or a leader's term.
+    pub output: Box<str>,
+}
+
+/// The kinds of change.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::IntoStaticStr, strum::VariantNames,
+)]
+#[strum(serialize_all = "lowercase")]
+pub enum Kind {
+    /// A check has another status. The states are statuses, or `maintenance`.
+    Status,
+    /// A node or an instance is new, or registered differently. The states are addresses.
+    Registration,
+    /// A node or an instance was removed. The state before is its address.
+    Deregistration,
+    /// The agent of a node has joined, failed or left, or is doubted. The states are in [`word`].
+    Membership,
+    /// A server has won an election. The states are names of servers.
+    Leadership,
+}
+
+impl Entry {
+    /// Hands the entries of a transition to `add`, without id, index and time.
+    pub(super) fn describe(transition: &Transition, mut add: impl FnMut(Self)) {
+        match transition {
+            Transition::Node(versions) => Self::of_node(versions).into_iter().for_each(add),
+            Transition::Instance(node, Versions { before, after }) => {
+                let (mut before, after) = (before.as_deref(), after.as_deref());
+                // An id that moves to another name leaves one service and enters another.
+                if let Some(old) =
+                    before.take_if(|old| after.is_none_or(|new| new.name != old.name))
+                {
+                    let entry = Self::new(Kind::Deregistration, &node.name, Some(old));
+                    add(entry.between(&endpoint(node, old), "", ""));
+                }
+                if let Some(new) = after {
+                    let from = before.map(|old| endpoint(node, old)).unwrap_or_default();
+                    let entry = Self::new(Kind::Registration, &node.name, Some(new));
+                    add(entry.between(&from, &endpoint(node, new), &new.tags.join(", ")));
+                }
+            }
+            Transition::Check(node, owner, versions) => {
+                let entry = Self::new(Kind::Status, node, owner.as_deref());
+                entry.of_check(versions).into_iter().for_each(add);
+            }
+            Transition::Doubt(node, doubted) => {
+                let entry = Self::new(Kind::Membership, node, None);
+                add(if *doubted {
+                    entry.between(REACHABLE, DOUBTED, "")
+                } else {
+                    entry.between(DOUBTED, REACHABLE, "")
+                });
+            }
+        }
+    }
+
+    pub(super) fn of_leader(before: Option<&NodeName>, (leader, term): (NodeName, u64)) -> Self {
+        let before = before.map_or("", NodeName::as_str);
+        let entry = Self::new(Kind::Leadership, &leader, None);
+        entry.between(before, leader.as_str(), &format!("term {term}"))
+    }
+
+    /// A node leaves no entry for other metadata: each agent sends that after it has joined.
+    fn of_node(versions: &Versions<Node>) -> Option<Self> {
+        let (before, after) = (versions.before.as_deref(), versions.after.as_deref());
+        let node = versions.newest()?;
+        let kind = after.map_or(Kind::Deregistration, |_| Kind::Registration);
+        let [from, to] = [before, after].map(|it| it.map(|node| node.address.to_string()));
+        let output = match before.filter(|old| old.name != node.name) {
+            Some(old) => format!("its name was {}", old.name),
+            None if from == to => return None,
+            None => String::new(),
+        };
+        let (from, to) = (from.unwrap_or_default(), to.unwrap_or_default());
+        Some(Self::new(kind, &node.name, None).between(&from, &to, &output))
+    }
+
+    fn of_check(mut self, versions: &Versions<CheckEntry>) -> Option<Self> {
+        let check = &versions.newest()?.check;
+        let [before, after] =
+            [&versions.before, &versions.after].map(|it| it.as_ref().map(|it| &it.check));
+        if check.is_serf_health() {
+            let state = |check: &Check| match check.status {
+                Status::Critical => FAILED,
+                Status::Passing | Status::Warning => ALIVE,
+            };
+            self.kind = Kind::Membership;
+            return Some(self.between(before.map_or("", state), after.map_or(LEFT, state), ""));
+        }
+        // A passing check that comes or goes changes no health.
+        let mut both = before.into_iter().chain(after);
+        if both.all(|check| check.status == Status::Passing) {
+            return None;
+        }
+        let state = |check: &Check| match check.status {
+            Status::Critical if check.is_maintenance() => MAINTENANCE,
+            status => status.as_str(),
+        };
+        self.check = Some(check.id.clone());
+        let (from, to) = (before.map_or("", state), after.map_or("", state));
+        Some(self.between(from, to, after.map_or("", Check::reason)))
+    }
+
+    fn new(kind: Kind, node: &NodeName, service: Option<&Service>) -> Self {
+        Self {
+            id: 0,
+            index: Index::ZERO,
+            time: Timestamp::default(),
+            kind,
+            node: node.clone(),
+            instance: service.map(|service| (service.name.clone(), service.id.clone())),
+            check: None,
+            from: Box::default(),
+            to: Box::default(),
+            output: Box::default(),
+        }
+    }
+
+    fn between(mut self, from: &str, to: &str, output: &str) -> Self {
+        [self.from, self.to, self.output] =
+            [from, to, output].map(|text| head(text, TEXT_OCTETS_MAX).into());
+        self
+    }
+}
+
+/// Gives the address and the port at which an instance is reached.
+fn endpoint(node: &Node, service: &Service) -> String {
+    let own = Some(&service.address).filter(|address| !address.is_none());
+    let address = own.unwrap_or(&node.address);
+    match address.ip() {
+        Some(ip) => SocketAddr::new(ip, service.port).to_string(),
+        None => format!("{address}:{}", service.port),
+    }
+}
+
+numbered!(
+    Kind, "kind of change":
+    0 = Status, 1 = Registration, 2 = Deregistration, 3 = Membership, 4 = Leadership
+);
+
+record!(Entry, "octets after the last field of a change" {
+    id: required,
+    index: required,
+    time: required,
+    kind: required,
+    node: required,
+    instance: field,
+    check: field,
+    from: field,
+    to: field,
+    output: field,
+});

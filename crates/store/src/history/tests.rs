@@ -1,0 +1,257 @@
+//! The history through a writer, with each command in its stored form.
+
+use futures_util::FutureExt as _;
+
+use herald_types::{Address, Check, CheckType, Node, SERF_HEALTH, Service, Status};
+
+use super::*;
+use crate::catalog::{self, Deregistration, Registration};
+use crate::{Command, Operation, Outcome, Reader, Writer, open_server, snapshot, stored};
+
+struct Log {
+    writer: Writer,
+    reader: Reader,
+    /// The id of the last entry that a test has seen.
+    seen: u64,
+}
+
+impl Log {
+    fn new() -> Self {
+        let (writer, reader) = open_server();
+        Self {
+            writer,
+            reader,
+            seen: 0,
+        }
+    }
+
+    /// Applies a command whose time is a thousand times its index.
+    fn apply(&mut self, operations: impl IntoIterator<Item = Operation>) -> Outcome {
+        let index = self.writer.applied().next();
+        let octets = stored::encode(&Command::new(0, operations));
+        let command = stored::decode(&stored::stamp(octets, Timestamp(index.0 * 1_000))).unwrap();
+        self.writer.apply(vec![(index, command)]).unwrap().remove(0)
+    }
+
+    /// Applies an operation, and gives the entries that it leaves.
+    fn told(&mut self, operation: Operation) -> Vec<String> {
+        self.apply([operation]);
+        let state = self.reader.state();
+        let new = state
+            .history
+            .newest_first()
+            .take_while(|it| it.id > self.seen);
+        let mut lines: Vec<_> = new.map(line).collect();
+        lines.reverse();
+        self.seen += lines.len() as u64;
+        lines
+    }
+
+    fn since(&self, id: &str) -> u64 {
+        let catalog = self.reader.catalog();
+        let node = catalog.node(&name("n")).unwrap();
+        node.check(&name(id)).unwrap().since.0
+    }
+}
+
+fn line(entry: &Entry) -> String {
+    let instance = entry.instance.as_ref();
+    let instance = instance.map(|(name, id)| format!("/{name}/{id}"));
+    let (kind, instance) = (<&str>::from(entry.kind), instance.unwrap_or_default());
+    let Entry {
+        node,
+        from,
+        to,
+        output,
+        ..
+    } = entry;
+    format!("{kind} {node}{instance} {from}>{to} {output}")
+        .trim_end()
+        .to_owned()
+}
+
+fn name<N: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> N {
+    text.parse().unwrap()
+}
+
+fn check(id: &str, service: Option<&str>, status: Status, output: &str) -> Check {
+    Check {
+        id: name(id),
+        name: "".into(),
+        status,
+        notes: "notes".into(),
+        output: output.into(),
+        service_id: service.map(name),
+        check_type: CheckType::Unknown,
+        definition: None,
+        rest: None,
+    }
+}
+
+/// Registers on the node `n`; the instance has the id `w`.
+fn put(service: Option<(&str, u16)>, checks: impl Into<Vec<Check>>) -> Operation {
+    let service = service.map(|(service, port)| Service {
+        port,
+        ..Service::new(name("w"), name(service))
+    });
+    Operation::Catalog(catalog::Operation::from(Registration {
+        node: Node::new(name("n"), Address::from_text("10.0.0.1")),
+        skip_node_update: false,
+        service,
+        checks: checks.into(),
+    }))
+}
+
+fn report(status: Status, output: &str) -> Operation {
+    put(None, [check("c", Some("w"), status, output)])
+}
+
+fn remove(entry: Deregistration) -> Operation {
+    catalog::Operation::Deregister(entry).into()
+}
+
+#[test]
+fn the_life_of_an_instance_is_told_without_what_changes_nothing() {
+    let mut log = Log::new();
+    let first = put(
+        Some(("web", 80)),
+        [check("c", Some("w"), Status::Critical, "")],
+    );
+    let registered = [
+        "registration n >10.0.0.1",
+        "registration n/web/w >10.0.0.1:80",
+    ];
+    assert_eq!(log.told(first.clone()), registered);
+    assert_eq!(log.told(first), [""; 0]);
+    assert_eq!(
+        log.told(report(Status::Passing, "fine\n")),
+        ["status n/web/w critical>passing fine"]
+    );
+    assert_eq!(log.told(report(Status::Passing, "still fine")), [""; 0]);
+    assert_eq!(log.since("c"), 3_000);
+
+    let id = "_service_maintenance:w";
+    let maintenance = put(None, [check(id, Some("w"), Status::Critical, "")]);
+    assert_eq!(log.told(maintenance), ["status n/web/w >maintenance notes"]);
+    let end = remove(Deregistration::Check(name("n"), name(id)));
+    assert_eq!(log.told(end), ["status n/web/w maintenance>"]);
+
+    let moved = "registration n/web/w 10.0.0.1:80>10.0.0.1:81";
+    assert_eq!(log.told(put(Some(("web", 81)), [])), [moved]);
+    let renamed = [
+        "deregistration n/web/w 10.0.0.1:81>",
+        "registration n/api/w >10.0.0.1:81",
+    ];
+    assert_eq!(log.told(put(Some(("api", 81)), [])), renamed);
+}
+
+#[test]
+fn the_life_of_a_member_is_told() {
+    let mut log = Log::new();
+    let health = |status| put(None, [check(SERF_HEALTH, None, status, "")]);
+    let doubt = |doubted| Operation::from(catalog::Operation::Doubt(name("n"), doubted));
+    log.told(put(Some(("web", 80)), []));
+    for (operation, expected) in [
+        (health(Status::Passing), &["membership n >alive"][..]),
+        (doubt(true), &["membership n reachable>doubted"]),
+        (health(Status::Critical), &["membership n alive>failed"]),
+        (doubt(false), &[]),
+        (
+            put(
+                None,
+                [check("_node_maintenance", None, Status::Critical, "")],
+            ),
+            &["status n >maintenance notes"],
+        ),
+        (
+            remove(Deregistration::Node(name("n"))),
+            &[
+                "deregistration n/web/w 10.0.0.1:80>",
+                "membership n failed>left",
+                "deregistration n 10.0.0.1>",
+            ],
+        ),
+        (Operation::Lead(name("a"), 1), &["leadership a >a term 1"]),
+        (Operation::Lead(name("a"), 1), &[]),
+        (Operation::Lead(name("b"), 2), &["leadership b a>b term 2"]),
+    ] {
+        assert_eq!(log.told(operation), expected);
+    }
+}
+
+#[test]
+fn a_refused_command_leaves_no_entry_and_wakes_nobody() {
+    let mut log = Log::new();
+    let mut watcher = log.reader.watch(&History::scope().into());
+    let orphan = put(None, [check("c", Some("missing"), Status::Critical, "")]);
+    let outcome = log.apply([put(Some(("web", 80)), []), orphan]);
+    assert!(matches!(outcome, Outcome::Refused(_)));
+    assert!(watcher.changed().now_or_never().is_none());
+    assert_eq!(log.told(put(None, [])), ["registration n >10.0.0.1"]);
+    assert!(watcher.changed().now_or_never().is_some());
+}
+
+#[test]
+fn a_command_without_a_time_takes_none_from_the_one_before() {
+    let mut log = Log::new();
+    let timed = [Operation::Time(Timestamp(7)), put(Some(("web", 80)), [])];
+    let batch = vec![
+        (Index(1), Command::new(0, timed)),
+        (Index(2), Command::new(0, [report(Status::Critical, "x")])),
+    ];
+    log.writer.apply(batch).unwrap();
+    assert_eq!((log.reader.state().history.count(), log.since("c")), (2, 0));
+}
+
+#[test]
+fn only_commands_that_can_leave_an_entry_get_a_time() {
+    let of_keys = stored::encode(&Command::new(0, [Operation::EndLockDelays(Vec::new())]));
+    for octets in [of_keys, Bytes::from_static(b"no command")] {
+        assert_eq!(stored::stamp(octets.clone(), Timestamp(1)), octets);
+    }
+}
+
+#[test]
+fn the_history_is_bounded_and_comes_back_from_a_snapshot() {
+    let mut log = Log::new();
+    log.apply([Operation::Lead(name("a"), 1), put(Some(("web", 80)), [])]);
+    let output = "é".repeat(2_000);
+    let statuses = [Status::Warning, Status::Critical].into_iter().cycle();
+    log.apply(
+        statuses
+            .take(ENTRIES_MAX)
+            .map(|status| report(status, &output)),
+    );
+    let state = log.reader.state();
+    let ids: Vec<_> = state.history.newest_first().map(|entry| entry.id).collect();
+    assert!(ids.into_iter().eq((4..=10_003).rev()));
+    assert!(
+        state
+            .history
+            .newest_first()
+            .all(|it| it.output.len() == 256)
+    );
+
+    let mut octets = Vec::new();
+    snapshot::write(&state, &mut octets).unwrap();
+    let mut other = Log::new();
+    other
+        .writer
+        .install(snapshot::read(&mut &*octets).unwrap())
+        .unwrap();
+    assert!(
+        other
+            .reader
+            .state()
+            .history
+            .newest_first()
+            .eq(state.history.newest_first())
+    );
+    assert_eq!(other.since("c"), 2_000);
+    // The entry of the last leader has gone, but not its name.
+    other.seen = 10_003;
+    assert_eq!(
+        other.told(Operation::Lead(name("b"), 2)),
+        ["leadership b a>b term 2"]
+    );
+}

@@ -1,0 +1,480 @@
+//! Keys, sessions and transactions through a writer and a reader, and beside a plain map.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use futures_util::FutureExt as _;
+use proptest::collection::vec;
+use proptest::prelude::*;
+use strum::VariantArray as _;
+
+use herald_types::{Address, Check, CheckType, Node, Status};
+
+use super::*;
+use crate::catalog::{self, Deregistration, Registration};
+use crate::txn::{self, CatalogStep, Found, Step};
+use crate::{
+    self as store, Command, Outcome, Reader, Reply, Writer, open_server, session, snapshot, stored,
+};
+
+/// A state whose log is written by hand. It has the node `n` with the check `c`.
+struct Store {
+    writer: Writer,
+    reader: Reader,
+}
+
+impl Store {
+    fn new() -> Self {
+        let (writer, reader) = open_server();
+        let mut store = Self { writer, reader };
+        store.apply(catalog::Operation::from(node(Status::Passing)));
+        store
+    }
+
+    fn apply(&mut self, operation: impl Into<store::Operation>) -> Outcome {
+        // Every command takes the way through its stored form.
+        let command = Command::new(0, [operation]);
+        let decoded = stored::decode(&stored::encode(&command)).unwrap();
+        assert_eq!(decoded, command);
+        let batch = vec![(self.writer.applied().next(), decoded)];
+        self.writer.apply(batch).unwrap().remove(0)
+    }
+
+    fn accepts(&mut self, operation: impl Into<store::Operation>) -> bool {
+        matches!(self.apply(operation), Outcome::Applied { .. })
+    }
+
+    fn entry(&self, key: &str) -> Option<Row<Entry>> {
+        self.reader.state().keys.entries.get(key).cloned()
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        let mut octets = Vec::new();
+        snapshot::write(&self.reader.state(), &mut octets).unwrap();
+        octets
+    }
+
+    fn restored(octets: &[u8]) -> Self {
+        let (mut writer, reader) = open_server();
+        writer
+            .install(snapshot::read(&mut &*octets).unwrap())
+            .unwrap();
+        Self { writer, reader }
+    }
+}
+
+fn node(status: Status) -> Registration {
+    let check = Check {
+        id: "c".parse().unwrap(),
+        name: "".into(),
+        status,
+        notes: "".into(),
+        output: "".into(),
+        service_id: None,
+        check_type: CheckType::Unknown,
+        definition: None,
+        rest: None,
+    };
+    Registration {
+        node: Node::new("n".parse().unwrap(), Address::None),
+        skip_node_update: false,
+        service: None,
+        checks: vec![check],
+    }
+}
+
+fn id(number: u8) -> SessionId {
+    let text = format!("00000000-0000-4000-8000-0000000000{number:02x}");
+    text.parse().unwrap()
+}
+
+/// Session 2 deletes its keys, session 3 has a lock-delay.
+fn create(number: u8) -> session::Operation {
+    session::Operation::Create(Box::new(Session {
+        id: id(number),
+        node: "N".parse().unwrap(),
+        name: "name".into(),
+        lock_delay: Duration::from_secs((number == 3).into()),
+        behavior: [Behavior::Release, Behavior::Delete][usize::from(number == 2)],
+        ttl: (Duration::from_secs(10), "10.0s".into()),
+        checks: Vec::new(),
+        node_checks: vec!["C".parse().unwrap()],
+        service_checks: Vec::new(),
+    }))
+}
+
+fn on(verb: Verb, key: &str, session: u8) -> Operation {
+    Operation {
+        verb,
+        key: key.into(),
+        value: [session].into(),
+        flags: 0,
+        index: Index::ZERO,
+        session: id(session).to_string().into(),
+    }
+}
+
+/// Has the sessions 1 to 3 hold the keys `1` to `3`.
+fn locked() -> Store {
+    let mut store = Store::new();
+    for number in 1..=3 {
+        assert!(store.accepts(create(number)));
+        assert!(store.accepts(on(Verb::Lock, &number.to_string(), number)));
+    }
+    store
+}
+
+#[test]
+fn a_lock_makes_every_transition_of_the_reference() {
+    let mut store = locked();
+    // Verb and session; whether it is accepted and moves the index; holder and lock index afterwards.
+    for (verb, session, accepted, moves, after) in [
+        (Verb::Unlock, 1, false, false, None),
+        (Verb::Lock, 9, false, false, None),
+        (Verb::Lock, 1, true, true, Some((Some(1), 1))),
+        (Verb::Lock, 1, true, false, Some((Some(1), 1))),
+        (Verb::Lock, 2, false, false, Some((Some(1), 1))),
+        (Verb::Unlock, 2, false, false, Some((Some(1), 1))),
+        (Verb::Unlock, 1, true, true, Some((None, 1))),
+        (Verb::Unlock, 1, false, false, Some((None, 1))),
+        (Verb::Lock, 3, true, true, Some((Some(3), 2))),
+        (Verb::Set, 3, true, true, Some((Some(3), 0))),
+        (Verb::Set, 3, true, false, Some((Some(3), 0))),
+        (Verb::Delete, 0, true, true, None),
+        (Verb::Lock, 2, true, true, Some((Some(2), 1))),
+    ] {
+        let before = store.entry("k").map(|row| row.modify_index);
+        let step = format!("{verb:?} by {session}");
+        assert_eq!(store.accepts(on(verb, "k", session)), accepted, "{step}");
+        let row = store.entry("k");
+        assert_eq!(
+            row.as_ref().map(|it| it.modify_index) != before,
+            moves,
+            "{step}"
+        );
+        let found = row.map(|row| (row.value.session, row.value.lock_index));
+        assert_eq!(
+            found,
+            after.map(|(holder, count)| (holder.map(id), count)),
+            "{step}"
+        );
+    }
+}
+
+#[test]
+fn sessions_end_with_their_check_and_with_their_node() {
+    let [name, check] = ["n", "c"];
+    let mut renamed = node(Status::Passing);
+    renamed.node.id = Some(herald_types::NodeId::random());
+    let identified = catalog::Operation::from(renamed.clone());
+    renamed.node.name = "other".parse().unwrap();
+    let remove = catalog::Operation::Deregister;
+    for (cause, ends) in [
+        (node(Status::Warning).into(), false),
+        (
+            catalog::Operation::Doubt(name.parse().unwrap(), true),
+            false,
+        ),
+        (node(Status::Critical).into(), true),
+        (renamed.into(), true),
+        (remove(Deregistration::Node(name.parse().unwrap())), true),
+        (
+            remove(Deregistration::Check(
+                name.parse().unwrap(),
+                check.parse().unwrap(),
+            )),
+            true,
+        ),
+    ] {
+        let mut store = locked();
+        assert!(store.accepts(identified.clone()) && store.accepts(cause.clone()));
+        let state = store.reader.state();
+        let counts = [
+            state.sessions.count(),
+            state.keys.lock_count(),
+            state.keys.entries.count(),
+        ];
+        assert_eq!(counts, if ends { [0, 0, 2] } else { [3; 3] }, "{cause:?}");
+        assert_eq!(state.sessions.octets() == 0, ends);
+        assert_eq!(store.accepts(create(4)), !ends);
+    }
+}
+
+#[test]
+fn a_snapshot_keeps_locks_and_lock_delays() {
+    let mut store = locked();
+    store.apply(on(Verb::Set, "gone", 0));
+    store.apply(on(Verb::Delete, "gone", 0));
+    store.apply(session::Operation::End(id(3)));
+    let begun = store.writer.applied();
+    // Every later release must read this file: add new ones beside it.
+    let file =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/vectors/stored/locks.snapshot");
+    assert_eq!(store.snapshot(), std::fs::read(file).unwrap());
+
+    let mut restored = Store::restored(&store.snapshot());
+    assert_eq!(
+        format!("{:?}", restored.reader.state()),
+        format!("{:?}", store.reader.state())
+    );
+    assert!(!restored.accepts(on(Verb::Lock, "1", 2)));
+    // The delay outlasts the key, and a command for an earlier delay.
+    restored.apply(on(Verb::Delete, "3", 0));
+    restored.apply(store::Operation::EndLockDelays(vec![(
+        "3".into(),
+        Index(1),
+    )]));
+    let refusal = Refusal::Delayed("3".into()).into();
+    assert_eq!(
+        restored.apply(on(Verb::Lock, "3", 2)),
+        Outcome::Refused(refusal)
+    );
+    restored.apply(store::Operation::EndLockDelays(vec![("3".into(), begun)]));
+    assert!(restored.accepts(on(Verb::Lock, "3", 2)));
+    restored.apply(catalog::Operation::from(node(Status::Critical)));
+    assert!(restored.entry("3").is_none() && restored.entry("1").unwrap().value.session.is_none());
+}
+
+#[test]
+fn commands_keep_their_stored_form() {
+    let step = CatalogStep {
+        verb: Verb::Cas,
+        entry: Deregistration::Node("n".parse().unwrap()),
+        index: Index(7),
+        registration: Some(node(Status::Warning)),
+    };
+    let steps = vec![
+        Step::Key(on(Verb::CheckSession, "k", 1)),
+        Step::Catalog(step.into()),
+    ];
+    let command = Command::new(
+        7,
+        [
+            on(Verb::Lock, "k", 1).into(),
+            create(3).into(),
+            session::Operation::End(id(3)).into(),
+            store::Operation::EndLockDelays(vec![("k".into(), Index(9))]),
+            store::Operation::Transaction(steps),
+        ],
+    );
+    let file =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/vectors/stored/locks.command");
+    let octets = std::fs::read(file).unwrap();
+    assert_eq!(stored::decode(&octets).unwrap(), command);
+    assert_eq!(stored::encode(&command), octets);
+}
+
+#[test]
+fn a_failed_transaction_takes_back_its_changes_of_the_catalog_and_the_sessions_that_they_ended() {
+    let mut store = locked();
+    let remove = CatalogStep {
+        verb: Verb::Delete,
+        entry: Deregistration::Node("n".parse().unwrap()),
+        index: Index::ZERO,
+        registration: None,
+    };
+    let steps = vec![
+        Step::Catalog(remove.into()),
+        Step::Key(on(Verb::Get, "2", 0)),
+    ];
+    let refusal = txn::Refusal(vec![(1, r#"key "2" doesn't exist"#.to_owned())]);
+    let outcome = store.apply(store::Operation::Transaction(steps));
+    assert_eq!(outcome, Outcome::Refused(refusal.into()));
+    let state = store.reader.state();
+    assert_eq!((state.catalog.node_count(), state.sessions.count()), (1, 3));
+    assert_eq!(store.entry("2").unwrap().value.session, Some(id(2)));
+}
+
+const KEYS: [&str; 5] = ["a", "a/", "a/b", "ab", "b"];
+
+/// The keys as a plain map: value, holder, lock index, and the indexes of creation and change.
+#[derive(Clone, Debug, Default)]
+struct Model {
+    keys: BTreeMap<String, (u8, Option<u8>, u64, [u64; 2])>,
+    sessions: Vec<u8>,
+    delayed: Vec<String>,
+}
+
+#[derive(Clone, Debug)]
+enum Action {
+    /// Verb, key, session, and whether the operation names the key's present index.
+    Steps(Vec<(Verb, &'static str, u8, bool)>),
+    Create(u8),
+    End(u8),
+    EndDelays,
+    Restore,
+}
+
+impl Model {
+    fn index(&self, key: &str) -> u64 {
+        self.keys.get(key).map_or(0, |it| it.3[1])
+    }
+
+    /// Gives the values that a step reads, or `None` if it fails.
+    fn step(&mut self, operation: &Operation, now: u64) -> Option<Vec<u8>> {
+        let (key, by) = (&*operation.key, operation.value[0]);
+        let old = self.keys.get(key).copied();
+        let (holder, count) = old.map_or((None, 0), |it| (it.1, it.2));
+        let is_current = self.index(key) == operation.index.0;
+        let may_lock = self.sessions.contains(&by) && !self.delayed.iter().any(|it| it == key);
+        let demand = |holds: bool| holds.then(Vec::new);
+        let (holder, count) = match operation.verb {
+            Verb::Set => (holder, 0),
+            Verb::Cas => is_current.then_some((holder, 0))?,
+            Verb::Lock if holder == Some(by) => (holder, count),
+            Verb::Lock => (holder.is_none() && may_lock).then_some((Some(by), count + 1))?,
+            Verb::Unlock => (holder == Some(by)).then_some((None, count))?,
+            Verb::DeleteCas if old.is_some() && !is_current => return None,
+            Verb::Delete | Verb::DeleteCas | Verb::DeleteTree => {
+                let is_tree = operation.verb == Verb::DeleteTree;
+                (self.keys).retain(|name, _| name != key && !(is_tree && name.starts_with(key)));
+                return demand(true);
+            }
+            Verb::Get => return Some(vec![old?.0]),
+            Verb::GetOrEmpty => return Some(Vec::from_iter(old.map(|it| it.0))),
+            Verb::GetTree => {
+                let below = self.keys.iter().filter(|(name, _)| name.starts_with(key));
+                return Some(below.map(|(_, it)| it.0).collect());
+            }
+            Verb::CheckIndex => return demand(old.is_some() && is_current),
+            Verb::CheckSession => return demand(holder == Some(by)),
+            Verb::CheckNotExists => return demand(old.is_none()),
+        };
+        if old.is_none_or(|old| (old.0, old.1, old.2) != (by, holder, count)) {
+            let indexes = [old.map_or(now, |it| it.3[0]), now];
+            self.keys
+                .insert(key.to_owned(), (by, holder, count, indexes));
+        }
+        demand(true)
+    }
+
+    fn end(&mut self, number: u8, now: u64) {
+        self.sessions.retain(|it| *it != number);
+        self.keys.retain(|key, entry| {
+            let is_held = entry.1 == Some(number);
+            if is_held {
+                (entry.1, entry.3[1]) = (None, now);
+                self.delayed.extend((number == 3).then(|| key.clone()));
+            }
+            !(is_held && number == 2)
+        });
+    }
+
+    /// Carries out steps here and in `store`, and compares the failures and the values read.
+    fn transact(&mut self, steps: &[(Verb, &str, u8, bool)], store: &mut Store) {
+        let (mut next, now) = (self.clone(), store.writer.applied().next().0);
+        let (mut operations, mut failed, mut read) = (Vec::new(), Vec::new(), Vec::new());
+        for (place, &(verb, key, session, is_current)) in steps.iter().enumerate() {
+            let mut operation = on(verb, key, session);
+            operation.index = Index(if is_current { next.index(key) } else { 1 });
+            match next.step(&operation, now) {
+                Some(values) => read.extend(values),
+                None => failed.push(place),
+            }
+            operations.push(Step::Key(operation));
+        }
+        match store.apply(store::Operation::Transaction(operations)) {
+            Outcome::Applied { mut replies, .. } => {
+                let Some(Reply::Transaction(results)) = replies.pop() else {
+                    panic!("a transaction has results");
+                };
+                let values = results.found.unwrap().into_iter().flat_map(values_of);
+                assert_eq!((failed, read), (Vec::new(), values.collect()));
+                *self = next;
+            }
+            Outcome::Refused(store::Refusal::Transaction(txn::Refusal(failures))) => {
+                assert_eq!(failed, failures.iter().map(|it| it.0).collect::<Vec<_>>());
+            }
+            Outcome::Refused(other) => panic!("{other}"),
+        }
+    }
+
+    fn act(&mut self, action: Action, store: &mut Store) {
+        match action {
+            Action::Steps(steps) => self.transact(&steps, store),
+            Action::Create(number) if self.sessions.contains(&number) => {}
+            Action::Create(number) => {
+                self.sessions.push(number);
+                store.apply(create(number));
+            }
+            Action::End(number) => {
+                store.apply(session::Operation::End(id(number)));
+                self.end(number, store.writer.applied().0);
+            }
+            Action::EndDelays => {
+                let state = store.reader.state();
+                let delays = state.keys.delays.list("");
+                let delays = delays.map(|(key, row)| (key.into(), row.modify_index));
+                store.apply(store::Operation::EndLockDelays(delays.collect()));
+                self.delayed.clear();
+            }
+            Action::Restore => *store = Store::restored(&store.snapshot()),
+        }
+    }
+}
+
+fn values_of(found: Found) -> Vec<u8> {
+    match found {
+        Found::Key(_, row) => row.value.value.to_vec(),
+        Found::Tree(prefix, all) => all
+            .list(&prefix)
+            .map(|(_, row)| row.value.value[0])
+            .collect(),
+        Found::Catalog(..) => Vec::new(),
+    }
+}
+
+fn any_action() -> impl Strategy<Value = Action> {
+    let verb = prop_oneof![2 => prop::sample::select(Verb::VARIANTS), 1 => Just(Verb::Lock)];
+    let step = (
+        verb,
+        prop::sample::select(&KEYS[..]),
+        1..=3_u8,
+        prop::bool::weighted(0.8),
+    );
+    prop_oneof![
+        12 => vec(step, 0..4).prop_map(Action::Steps),
+        4 => (1..=3_u8).prop_map(Action::Create),
+        2 => (1..=3_u8).prop_map(Action::End),
+        1 => Just(Action::EndDelays),
+        1 => Just(Action::Restore),
+    ]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(96))]
+
+    /// Also: an index never goes back, and a long poll wakes exactly if its index has moved.
+    #[test]
+    fn keys_behave_as_a_plain_map(actions in vec(any_action(), 1..60)) {
+        let (mut model, mut store) = (Model::default(), Store::new());
+        let scopes = KEYS.iter().flat_map(|key| [Entries::one(key), Entries::below(key)]);
+        let scopes: Vec<store::Scope> = scopes.map(Into::into).collect();
+        for action in actions {
+            let (before, keys_before) = (store.reader.state(), model.keys.clone());
+            let mut watchers: Vec<_> = scopes.iter().map(|it| store.reader.watch(it)).collect();
+            let is_single = !matches!(&action, Action::Steps(steps) if steps.len() > 1);
+            model.act(action, &mut store);
+
+            let state = store.reader.state();
+            let rows = state.keys.entries.list("").map(|(key, Row { value, modify_index })| {
+                let holder = (1..=3).find(|it| value.session == Some(id(*it)));
+                let indexes = [value.create_index.0, modify_index.0];
+                (key.to_owned(), (value.value[0], holder, value.lock_index, indexes))
+            });
+            prop_assert_eq!(&rows.collect::<BTreeMap<_, _>>(), &model.keys);
+            let held = model.keys.values().filter(|it| it.1.is_some());
+            prop_assert_eq!(state.keys.lock_count(), held.count());
+            for (place, (scope, watcher)) in scopes.iter().zip(&mut watchers).enumerate() {
+                let (old, new) = (before.index_of(scope), state.index_of(scope));
+                prop_assert!(old <= new);
+                prop_assert_eq!(watcher.changed().now_or_never().is_some(), old < new);
+                let key = KEYS[place / 2];
+                let sees = |(name, _): &(&String, _)| *name == key || place % 2 == 1 && name.starts_with(key);
+                let differs = keys_before.iter().filter(sees).ne(model.keys.iter().filter(sees));
+                // Several steps may create a key and delete it again.
+                prop_assert!(differs == (old < new) || !is_single && !differs, "{:?}", scope);
+            }
+        }
+    }
+}

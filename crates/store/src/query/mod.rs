@@ -1,0 +1,267 @@
+//! Prepared queries: by id, and by name or by the prefix of a template.
+//!
+//! The table knows what keeps queries apart and what ends them. Only the API reads their definitions.
+//!
+//! **Invariant**: no two queries have one name in any case, and the session of a query is alive.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use herald_types::Index;
+
+use super::change::{At, Names};
+use super::session::{SessionId, Sessions};
+use super::stored::{Decoder, Encoder, Record, Stored, StoredError, record};
+use super::table::{AnyTable, Row, Table, Value};
+
+/// Kind of the operations that write a query, and number of the table of queries.
+pub(super) const PUT: u16 = 20;
+/// Kind of the operation that deletes a query, and number of the table of names.
+pub(super) const DELETE: u16 = 21;
+
+/// Most queries of a datacenter.
+pub const COUNT_MAX: u64 = 10_000;
+/// Longest name of a query, in octets. A template answers no longer name either.
+pub const NAME_OCTETS_MAX: usize = 512;
+
+/// All prepared queries.
+#[derive(Clone, Debug, Default)]
+pub struct Queries {
+    /// Queries by id in lower case, each with the index that created it.
+    by_id: Table<PUT, (Query, Index)>,
+    /// Ids by name in lower case.
+    ids: Table<DELETE, Arc<str>>,
+}
+
+/// A prepared query.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Query {
+    /// A UUID in lower case.
+    pub id: Arc<str>,
+    /// The name, or the prefix of a template. A query that has a session needs none.
+    pub name: Arc<str>,
+    /// Whether it answers all names that begin with its own.
+    pub is_template: bool,
+    /// The session whose end deletes it.
+    pub session: Option<SessionId>,
+    /// The whole definition, as the agent RPC encodes it.
+    pub definition: Arc<[u8]>,
+    /// The address that created it, against whose limit it counts. An update keeps it.
+    pub creator: Arc<str>,
+}
+
+/// A query with the index that created it.
+pub type QueryRow = Row<(Query, Index)>;
+
+/// One change of the queries.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Operation {
+    /// Adds a query, unless there are this many. The log has the limit, so that releases may differ in it.
+    Create(Query, u64),
+    /// Replaces the query that has the same id.
+    Update(Query),
+    /// Deletes the query with this id.
+    Delete(Arc<str>),
+}
+
+/// The reason why a query is not changed. Only append variants: servers send it to each other.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum Refusal {
+    /// No query has the id.
+    #[error("Cannot modify non-existent prepared query: '{0}'")]
+    Missing(Arc<str>),
+    /// Another query has the name.
+    #[error("name '{0}' aliases an existing query name")]
+    NameTaken(Arc<str>),
+    /// The name is the id of a query.
+    #[error("name '{0}' aliases an existing query ID")]
+    NameIsId(Arc<str>),
+    /// Another template catches all names.
+    #[error("a query template with an empty name already exists")]
+    SecondCatchAll,
+    /// The session does not exist.
+    #[error("invalid session \"{0}\"")]
+    Session(String),
+    /// The limit is reached.
+    #[error("there are {0} prepared queries, and no more are allowed")]
+    Full(u64),
+}
+
+impl Query {
+    /// Whether a name leads to it. The empty name counts only for a template.
+    pub fn is_named(&self) -> bool {
+        self.is_template || !self.name.is_empty()
+    }
+
+    fn name_key(&self) -> Option<String> {
+        self.is_named().then(|| self.name.to_ascii_lowercase())
+    }
+}
+
+impl Queries {
+    /// Names all queries, for a long poll.
+    pub fn scope() -> Names {
+        Table::<PUT, ()>::below("")
+    }
+
+    /// Counts the queries.
+    pub fn count(&self) -> usize {
+        self.by_id.count()
+    }
+
+    /// Lists the queries by id.
+    pub fn all(&self) -> impl Iterator<Item = &QueryRow> {
+        self.by_id.list("").map(|(_, row)| row)
+    }
+
+    /// Finds a query by its id, in any case.
+    pub fn find(&self, id: &str) -> Option<&QueryRow> {
+        self.by_id.get(&id.to_ascii_lowercase())
+    }
+
+    /// Finds the query that has this name in any case, else the template with the longest prefix of it.
+    pub fn named(&self, name: &str) -> Option<&QueryRow> {
+        if name.len() > NAME_OCTETS_MAX {
+            return None;
+        }
+        let name = name.to_ascii_lowercase();
+        (0..=name.len()).rev().find_map(|length| {
+            let row = self.by_id.get(&self.ids.get(name.get(..length)?)?.value)?;
+            (length == name.len() || row.value.0.is_template).then_some(row)
+        })
+    }
+
+    pub(super) fn tables(&self) -> [&dyn AnyTable; 2] {
+        [&self.by_id, &self.ids]
+    }
+
+    pub(super) fn tables_mut(&mut self) -> [&mut dyn AnyTable; 2] {
+        [&mut self.by_id, &mut self.ids]
+    }
+
+    pub(super) fn apply(
+        &mut self,
+        operation: Operation,
+        sessions: &Sessions,
+        at: &mut At<'_>,
+    ) -> Result<(), Refusal> {
+        let existing = |id: &Arc<str>| match self.by_id.get(id) {
+            Some(row) => Ok(row.value.clone()),
+            None => Err(Refusal::Missing(Arc::clone(id))),
+        };
+        let (query, create_index) = match operation {
+            Operation::Create(_, limit) if self.count() as u64 >= limit => {
+                return Err(Refusal::Full(limit));
+            }
+            Operation::Create(query, _) => (query, at.index),
+            Operation::Update(mut query) => {
+                let (old, create_index) = existing(&query.id)?;
+                query.creator = Arc::clone(&old.creator);
+                if old == query {
+                    return Ok(());
+                }
+                (query, create_index)
+            }
+            Operation::Delete(id) => return existing(&id).map(|_| self.remove(&id, at)),
+        };
+        self.validate(&query, sessions)?;
+        let id = Arc::clone(&query.id);
+        // An update may give the query another name.
+        self.remove(&id, at);
+        if let Some(name) = query.name_key() {
+            self.ids.put(&name, Arc::clone(&id), at);
+        }
+        self.by_id.put(&id, (query, create_index), at);
+        Ok(())
+    }
+
+    /// Deletes the queries of a session that ends. Queries are few, so they have no index by session.
+    pub(super) fn end_session(&mut self, session: SessionId, at: &mut At<'_>) {
+        let queries = self.all().map(|row| &row.value.0);
+        let bound = queries.filter(|query| query.session == Some(session));
+        let ids: Vec<_> = bound.map(|query| Arc::clone(&query.id)).collect();
+        for id in ids {
+            self.remove(&id, at);
+        }
+    }
+
+    fn validate(&self, query: &Query, sessions: &Sessions) -> Result<(), Refusal> {
+        let name = || Arc::clone(&query.name);
+        let holder = query.name_key().and_then(|key| self.ids.get(&key));
+        if holder.is_some_and(|holder| holder.value != query.id) {
+            return Err(match &*query.name {
+                "" => Refusal::SecondCatchAll,
+                _ => Refusal::NameTaken(name()),
+            });
+        }
+        if self.find(&query.name).is_some() {
+            return Err(Refusal::NameIsId(name()));
+        }
+        match query.session {
+            Some(id) if sessions.find(id).is_none() => Err(Refusal::Session(id.to_string())),
+            _ => Ok(()),
+        }
+    }
+
+    fn remove(&mut self, id: &str, at: &mut At<'_>) {
+        if let Some(name) = self.by_id.get(id).and_then(|row| row.value.0.name_key()) {
+            self.ids.remove(&name, at);
+        }
+        self.by_id.remove(id, at);
+    }
+}
+
+impl Operation {
+    pub(super) fn kind(&self) -> u16 {
+        match self {
+            Self::Create(..) | Self::Update(_) => PUT,
+            Self::Delete(_) => DELETE,
+        }
+    }
+
+    pub(super) fn put_fields(&self, fields: &mut Record<'_>) {
+        match self {
+            Self::Create(query, limit) => {
+                fields.required(query);
+                fields.field(&Some(*limit));
+            }
+            Self::Update(query) => fields.required(query),
+            Self::Delete(id) => fields.required(id),
+        }
+    }
+
+    pub(super) fn take_fields(kind: u16, fields: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        if kind == DELETE {
+            return fields.required().map(Self::Delete);
+        }
+        Ok(match (fields.required()?, fields.field()?) {
+            (query, Some(limit)) => Self::Create(query, limit),
+            (query, None) => Self::Update(query),
+        })
+    }
+}
+
+impl Value for (Query, Index) {
+    fn heap_octets(&self) -> usize {
+        self.0.name.len() + self.0.definition.len()
+    }
+}
+
+impl Value for Arc<str> {
+    fn heap_octets(&self) -> usize {
+        self.len()
+    }
+}
+
+record!(Query, "octets after the last field of a prepared query" {
+    id: required,
+    definition: required,
+    name: field,
+    is_template: field,
+    session: field,
+    creator: field,
+});
+
+#[cfg(test)]
+mod tests;

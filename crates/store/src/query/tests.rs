@@ -1,0 +1,198 @@
+//! Queries through the writer: names, sessions, snapshots and the stored form.
+
+use std::time::Duration;
+
+use herald_types::{Address, Node};
+
+use super::*;
+use crate::catalog::Registration;
+use crate::session::{self, Session};
+use crate::{
+    self as store, Command, Outcome, State, Writer, catalog, open_server, snapshot, stored,
+};
+
+fn query(id: &str, name: &str) -> Query {
+    Query {
+        id: id.into(),
+        name: name.into(),
+        definition: [0x80].into(),
+        ..Query::default()
+    }
+}
+
+fn template(id: &str, prefix: &str) -> Query {
+    Query {
+        is_template: true,
+        ..query(id, prefix)
+    }
+}
+
+fn create(query: Query) -> Operation {
+    Operation::Create(query, 5)
+}
+
+/// Applies an operation; gives the text of its refusal, or none.
+fn apply(writer: &mut Writer, operation: impl Into<store::Operation>) -> String {
+    let index = Index(writer.applied().0 + 1);
+    match &writer
+        .apply(vec![(index, Command::new(0, [operation]))])
+        .unwrap()[0]
+    {
+        Outcome::Applied { .. } => String::new(),
+        Outcome::Refused(refusal) => refusal.to_string(),
+    }
+}
+
+fn filled() -> Writer {
+    let (mut writer, _) = open_server();
+    for query in [
+        template("1", ""),
+        template("2", "Geo-"),
+        template("3", "geo-eu-"),
+        query("4", "geo-db"),
+    ] {
+        assert_eq!(apply(&mut writer, create(query)), "");
+    }
+    writer
+}
+
+fn id_of<'a>(state: &'a State, name: &str) -> &'a str {
+    state.queries.named(name).map_or("", |row| &row.value.0.id)
+}
+
+#[test]
+fn a_whole_name_wins_and_then_the_longest_prefix_of_a_template() {
+    let state = filled().state();
+    let names = [
+        "GEO-db",
+        "geo-db2",
+        "geo-EU-db",
+        "geo-",
+        "geo",
+        "é",
+        &"a".repeat(513),
+    ];
+    assert_eq!(
+        names.map(|name| id_of(&state, name)),
+        ["4", "2", "3", "2", "1", "1", ""]
+    );
+}
+
+#[test]
+fn a_refusal_changes_nothing() {
+    let mut writer = filled();
+    let before = format!("{:?}", writer.state().queries);
+    for (operation, text) in [
+        (
+            create(query("5", "GEO-DB")),
+            "name 'GEO-DB' aliases an existing query name",
+        ),
+        (
+            Operation::Update(query("4", "geo-")),
+            "aliases an existing query name",
+        ),
+        (
+            create(query("5", "3")),
+            "name '3' aliases an existing query ID",
+        ),
+        (create(template("5", "")), "an empty name already exists"),
+        (
+            Operation::Create(query("5", "a"), 4),
+            "there are 4 prepared queries",
+        ),
+        (
+            Operation::Update(query("5", "a")),
+            "non-existent prepared query: '5'",
+        ),
+        (Operation::Delete("geo-db".into()), "non-existent"),
+    ] {
+        let refusal = apply(&mut writer, operation);
+        assert!(refusal.contains(text), "{refusal:?} lacks {text:?}");
+    }
+    assert_eq!(format!("{:?}", writer.state().queries), before);
+}
+
+#[test]
+fn an_update_frees_the_old_name_and_moves_the_index_only_if_it_changes_something() {
+    let mut writer = filled();
+    for _ in 0..2 {
+        assert_eq!(apply(&mut writer, Operation::Update(query("4", "db"))), "");
+    }
+    let state = writer.state();
+    let row = state.queries.find("4").unwrap();
+    assert_eq!((row.value.1, row.modify_index), (Index(4), Index(5)));
+    assert_eq!(state.index_of(&Queries::scope().into()), Index(5));
+    assert_eq!([id_of(&state, "db"), id_of(&state, "geo-db")], ["4", "2"]);
+}
+
+#[test]
+fn a_query_needs_its_session_and_goes_with_it() {
+    let (mut writer, id) = (filled(), SessionId::random());
+    let bound = Query {
+        session: Some(id),
+        ..query("5", "mine")
+    };
+    assert_eq!(
+        apply(&mut writer, create(bound.clone())),
+        format!("invalid session \"{id}\"")
+    );
+    let node = Node::new("n1".parse().unwrap(), Address::from_text("10.0.0.1"));
+    let session = Session {
+        id,
+        node: node.name.clone(),
+        name: "".into(),
+        lock_delay: Duration::ZERO,
+        behavior: session::Behavior::Release,
+        ttl: Default::default(),
+        checks: Vec::new(),
+        node_checks: Vec::new(),
+        service_checks: Vec::new(),
+    };
+    let registration = Registration {
+        node,
+        skip_node_update: false,
+        service: None,
+        checks: Vec::new(),
+    };
+    apply(&mut writer, catalog::Operation::from(registration));
+    apply(&mut writer, session::Operation::Create(session.into()));
+    assert_eq!(apply(&mut writer, create(bound)), "");
+    apply(&mut writer, session::Operation::End(id));
+    let state = writer.state();
+    assert_eq!((state.queries.count(), id_of(&state, "mine")), (4, "1"));
+}
+
+#[test]
+fn queries_come_back_from_a_snapshot() {
+    let mut writer = filled();
+    apply(&mut writer, Operation::Delete("3".into()));
+    let (state, mut octets) = (writer.state(), Vec::new());
+    snapshot::write(&state, &mut octets).unwrap();
+    let read = snapshot::read(&mut &octets[..]).unwrap();
+    assert_eq!(
+        format!("{:?}", read.queries),
+        format!("{:?}", state.queries)
+    );
+    assert_eq!(id_of(&read, "geo-eu-db"), "2");
+}
+
+#[test]
+fn operations_keep_their_stored_form() {
+    for (operation, expected) in [
+        (
+            create(template("1", "a")),
+            &[20, 10, 7, 1, b'1', 1, 0x80, 1, b'a', 1, 1, 5][..],
+        ),
+        (
+            Operation::Update(query("1", "")),
+            &[20, 5, 4, 1, b'1', 1, 0x80],
+        ),
+        (Operation::Delete("1".into()), &[21, 2, 1, b'1']),
+    ] {
+        let command = Command::new(0, [operation]);
+        let octets = stored::encode(&command);
+        // The head and the request's id stand before the operation, the checksum behind it.
+        assert_eq!(&octets[24..octets.len() - 4], expected);
+        assert_eq!(stored::decode(&octets), Ok(command));
+    }
+}

@@ -1,0 +1,46 @@
+//! The read side of the state.
+
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+
+use herald_types::Index;
+
+use super::watch::{Watcher, Watches};
+use super::{Projection, Scope, State};
+
+/// The things that the writer publishes.
+#[derive(Debug, Default)]
+pub(super) struct Publication {
+    pub(super) projection: Projection,
+    pub(super) state: ArcSwap<State>,
+    pub(super) watches: Arc<Watches>,
+}
+
+/// Reads the published state. Clones are cheap and see the same states.
+#[derive(Clone, Debug)]
+pub struct Reader {
+    pub(super) shared: Arc<Publication>,
+}
+
+impl Reader {
+    /// Gives the newest state. Lock-free.
+    pub fn state(&self) -> Arc<State> {
+        self.shared.state.load_full()
+    }
+
+    /// Looks at the newest state for a moment. Unlike [`Reader::state`], that writes to no shared count.
+    pub fn peek<T>(&self, look: impl FnOnce(&State) -> T) -> T {
+        look(&self.shared.state.load())
+    }
+
+    /// Gives the position in the log up to which everything is applied and published.
+    pub fn applied(&self) -> Index {
+        self.shared.state.load().applied
+    }
+
+    /// Registers a wait for changes of `scope`. Load the state after this call, or a change may be missed.
+    pub fn watch(&self, scope: &Scope) -> Watcher {
+        self.shared.watches.watch(scope)
+    }
+}

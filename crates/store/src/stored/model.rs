@@ -1,0 +1,149 @@
+//! The stored form of the model: which fields each type has, in which order, and the numbers of
+//! its variants. What is here is for ever: see the invariants of `stored`.
+//!
+//! Reads whatever a type can hold, and judges no more: what one server has put into the log, every
+//! server must read.
+
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+use herald_types::{
+    Address, Check, CheckDefinition, CheckId, CheckType, Meta, Node, NodeId, NodeName, Rest,
+    Service, ServiceId, ServiceName, Status, TaggedAddress, Weights,
+};
+
+use super::StoredError;
+use super::octets::{Decoder, Encoder, Stored, numbered, record, stored_as};
+
+macro_rules! name {
+    ($($type:ty, $wrong:literal;)*) => { $(
+        impl Stored for $type {
+            fn put(&self, out: &mut Encoder) {
+                out.text(self.as_str());
+            }
+            fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+                let name = from.text()?.parse();
+                name.map_err(|_| from.malformed($wrong))
+            }
+        }
+    )* };
+}
+name! {
+    NodeName, "not a name of a node";
+    ServiceName, "not a name of a service";
+    ServiceId, "not an id of a service";
+    CheckId, "not an id of a check";
+}
+
+numbered!(Status, "status of a check": 0 = Passing, 1 = Warning, 2 = Critical);
+numbered!(
+    CheckType, "type of a check":
+    0 = Unknown, 1 = Ttl, 2 = Http, 3 = Tcp, 4 = Udp, 5 = Script, 6 = Grpc, 7 = H2Ping,
+    8 = Docker, 9 = OsService, 10 = Alias, 11 = Maintenance
+);
+
+impl Stored for Address {
+    fn put(&self, out: &mut Encoder) {
+        match self {
+            Self::None => 0_u16.put(out),
+            Self::V4(ip) => (1_u16, ip.octets()).put(out),
+            Self::V6(ip) => (2_u16, ip.octets()).put(out),
+            Self::Text(text) => {
+                3_u16.put(out);
+                text.put(out);
+            }
+        }
+    }
+    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        Ok(match u16::take(from)? {
+            0 => Self::None,
+            1 => Self::V4(Ipv4Addr::from(from.array::<4>()?)),
+            2 => Self::V6(Ipv6Addr::from(from.array::<16>()?)),
+            3 => Self::Text(from.required()?),
+            number => return Err(StoredError::newer("kind of address", number)),
+        })
+    }
+}
+
+stored_as!(NodeId, u128, |id| id.as_u128(), Self::from_u128);
+
+impl Stored for Meta {
+    fn put(&self, out: &mut Encoder) {
+        out.length(self.iter().count());
+        for (key, value) in self.iter() {
+            out.text(key);
+            out.text(value);
+        }
+    }
+    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        Vec::<(String, String)>::take(from).map(Self::from_pairs)
+    }
+}
+
+/// Octets with their length.
+impl Stored for Rest {
+    fn put(&self, out: &mut Encoder) {
+        out.length(self.octets().len());
+        out.raw(self.octets());
+    }
+    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        let length = from.length()?;
+        let rest = Self::new(from.octets(length)?);
+        rest.ok_or_else(|| from.malformed("nothing was kept"))
+    }
+}
+
+stored_as!(Weights, (u16, u16), |it| (it.passing, it.warning), |(
+    passing,
+    warning,
+)| {
+    Self { passing, warning }
+});
+
+record!(Node, "octets after the last field of a node" {
+    name: required,
+    address: field,
+    id: field,
+    tagged_addresses: field,
+    meta: field,
+});
+
+record!(TaggedAddress, "octets after the last field of an address" {
+    address: field,
+    port: field,
+});
+
+record!(Service, "octets after the last field of a service" {
+    id: required,
+    name: required,
+    address: field,
+    port: field,
+    tags: field,
+    meta: field,
+    weights: field,
+    enable_tag_override: field,
+    tagged_addresses: field,
+    rest: field,
+});
+
+record!(CheckDefinition, "octets after the last field of a definition of a check" {
+    interval: field,
+    timeout: field,
+    deregister_critical_service_after: field,
+    http: field,
+    header: field,
+    method: field,
+    tls_skip_verify: field,
+    tcp: field,
+});
+
+record!(Check, "octets after the last field of a check" {
+    id: required,
+    status: required,
+    service_id: field,
+    check_type: field,
+    name: field,
+    output: field,
+    notes: field,
+    definition: field,
+    rest: field,
+});

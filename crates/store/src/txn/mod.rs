@@ -1,0 +1,230 @@
+//! Transactions: steps on keys and on the catalog that see each other, and happen all or not at all.
+//!
+//! A transaction has no table. Each step is an operation of another one, with a condition before it and
+//! a result after it. Recursion: `State::apply` calls this module, which calls it for each step.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use herald_types::Index;
+
+use super::catalog::{self, Deregistration, NodeEntry, Registration};
+use super::change::Stop;
+use super::kv::{self, Entries, Entry, Verb};
+use super::stored::{Decoder, Encoder, Stored, StoredError, record};
+use super::{Changes, Operation, Row, State};
+
+/// Kind of the operation.
+pub(super) const KIND: u16 = 19;
+
+/// One operation of a transaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Reads or changes keys.
+    Key(kv::Operation),
+    /// Reads or changes a node, a service or a check.
+    Catalog(Box<CatalogStep>),
+}
+
+/// A step on one entry of the catalog.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CatalogStep {
+    /// One of `get`, `set`, `cas`, `delete` and `delete-cas`.
+    pub verb: Verb,
+    /// Names the entry.
+    pub entry: Deregistration,
+    /// The index that `cas` and `delete-cas` demand.
+    pub index: Index,
+    /// The content that `set` and `cas` write.
+    pub registration: Option<Registration>,
+}
+
+/// The result of one step.
+#[derive(Clone, Debug)]
+pub enum Found {
+    /// A key; with its value only if the step reads it.
+    Key(Arc<str>, Row<Entry>),
+    /// The keys with a prefix, in the entries as the step saw them.
+    Tree(Arc<str>, Entries),
+    /// An entry of the catalog, on its node as the step saw it.
+    Catalog(Deregistration, Arc<NodeEntry>),
+}
+
+/// The results of a transaction. They may be large, so they stay on the server that applied it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Results {
+    /// The results in their order; `None` in an outcome from another server.
+    #[serde(skip)]
+    pub found: Option<Vec<Found>>,
+}
+
+/// Outcomes are equal on all servers, with or without their results.
+impl PartialEq for Results {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Results {}
+
+/// The steps that failed: the place of each, from 0, and the reason.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error("{} operations of the transaction failed", .0.len())]
+pub struct Refusal(pub Vec<(usize, String)>);
+
+impl Step {
+    /// Gives its action.
+    pub fn verb(&self) -> Verb {
+        match self {
+            Self::Key(operation) => operation.verb,
+            Self::Catalog(step) => step.verb,
+        }
+    }
+}
+
+impl State {
+    /// Gives the results that `steps` would have now, and changes nothing.
+    ///
+    /// # Errors
+    /// Steps fail.
+    pub fn try_out(&self, steps: Vec<Step>) -> Result<Results, Refusal> {
+        let tried = apply(&mut self.clone(), steps, self, &mut Changes::default());
+        tried.map_err(|stop| match stop {
+            Stop::Refused(refusal) => refusal,
+            Stop::Broken(broken) => Refusal(vec![(0, broken.0.to_owned())]),
+        })
+    }
+}
+
+/// Applies every step, also after one has failed: callers learn of all failures. The writer then rolls
+/// the state back.
+pub(super) fn apply(
+    state: &mut State,
+    steps: Vec<Step>,
+    published: &State,
+    changes: &mut Changes,
+) -> Result<Results, Stop<Refusal>> {
+    let (mut results, mut failures) = (Vec::new(), Vec::new());
+    for (place, step) in steps.into_iter().enumerate() {
+        let applied = match operation_of(&step, state) {
+            Ok(Some(operation)) => state.apply(operation, published, changes),
+            Ok(None) => Ok(None),
+            Err(reason) => {
+                failures.push((place, reason));
+                continue;
+            }
+        };
+        match applied {
+            Ok(_) => results.extend(result_of(step, state)),
+            Err(Stop::Refused(refusal)) => failures.push((place, refusal.to_string())),
+            Err(Stop::Broken(broken)) => return Err(broken.into()),
+        }
+    }
+    if failures.is_empty() {
+        let found = Some(results);
+        return Ok(Results { found });
+    }
+    Err(Stop::Refused(Refusal(failures)))
+}
+
+/// Gives the operation that carries a step out, if it needs one. Keys test their own conditions.
+fn operation_of(step: &Step, state: &State) -> Result<Option<Operation>, String> {
+    let step = match step {
+        Step::Key(operation) => return Ok(Some(operation.clone().into())),
+        Step::Catalog(step) => step,
+    };
+    let node = state.catalog.node(step.entry.node());
+    let index = node.and_then(|node| modify_index(&step.entry, node));
+    let what = || describe(&step.entry);
+    let operation = match (step.verb, &step.registration) {
+        (Verb::Get, _) if index.is_none() => return Err(format!("{} doesn't exist", what())),
+        (Verb::Cas, _) if index.unwrap_or_default() != step.index => {
+            return Err(format!("failed to set {}, index is stale", what()));
+        }
+        (Verb::DeleteCas, _) if index != Some(step.index) => {
+            return Err(format!("failed to delete {}, index is stale", what()));
+        }
+        // A registration would create the node, without an address.
+        (_, Some(it)) if it.skip_node_update && node.is_none() => {
+            return Err(super::session::Refusal::MissingNode.to_string());
+        }
+        (_, Some(registration)) => registration.clone().into(),
+        (Verb::Delete | Verb::DeleteCas, None) => {
+            catalog::Operation::Deregister(step.entry.clone())
+        }
+        (_, None) => return Ok(None),
+    };
+    Ok(Some(operation.into()))
+}
+
+/// Gives the result of a step that has succeeded. Removals have none.
+fn result_of(step: Step, state: &State) -> Option<Found> {
+    let entries = &state.keys.entries;
+    let kv::Operation { verb, key, .. } = match step {
+        Step::Key(operation) => operation,
+        Step::Catalog(step) => {
+            let node = state.catalog.node(step.entry.node())?;
+            modify_index(&step.entry, node)?;
+            return Some(Found::Catalog(step.entry, Arc::clone(node)));
+        }
+    };
+    let row = match (verb, entries.get(&key).cloned()) {
+        (Verb::GetTree, _) => return Some(Found::Tree(key, entries.clone())),
+        (Verb::Get | Verb::GetOrEmpty, row) => row.unwrap_or_default(),
+        (_, row) => {
+            let mut row = row?;
+            row.value.value = Arc::default();
+            row
+        }
+    };
+    Some(Found::Key(key, row))
+}
+
+fn modify_index(entry: &Deregistration, node: &NodeEntry) -> Option<Index> {
+    Some(match entry {
+        Deregistration::Node(_) => node.modify_index,
+        Deregistration::Service(_, id) => node.instance(id)?.modify_index,
+        Deregistration::Check(_, id) => node.check(id)?.modify_index,
+    })
+}
+
+fn describe(entry: &Deregistration) -> String {
+    let node = entry.node().as_str();
+    match entry {
+        Deregistration::Node(_) => format!("node {node:?}"),
+        Deregistration::Service(_, id) => format!("service {:?} on node {node:?}", id.as_str()),
+        Deregistration::Check(_, id) => format!("check {:?} on node {node:?}", id.as_str()),
+    }
+}
+
+record!(Registration, "octets after the last field of a registration" {
+    node: required,
+    skip_node_update: field,
+    service: field,
+    checks: field,
+});
+
+record!(CatalogStep, "octets after the last field of a step" {
+    verb: required,
+    entry: required,
+    index: field,
+    registration: field,
+});
+
+impl Stored for Step {
+    fn put(&self, out: &mut Encoder) {
+        match self {
+            Self::Key(operation) => (0_u16, operation.clone()).put(out),
+            Self::Catalog(step) => (1_u16, step.clone()).put(out),
+        }
+    }
+
+    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        match u16::take(from)? {
+            0 => from.required().map(Self::Key),
+            1 => from.required().map(Self::Catalog),
+            number => Err(StoredError::newer("step of a transaction", number)),
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! Wakes exactly those reads that wait for what changed; no scan over all watchers.
+//!
+//! **Invariant**: a key is registered while, and only while, it has a watcher.
+//! **Invariant**: the writer publishes a state before it wakes, and a watcher is registered before
+//! its owner reads the state: a change is either in the state that was read, or wakes. (Both sides
+//! go through the lock of the key's shard, which orders them.)
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use dashmap::DashMap;
+use tokio::sync::Notify;
+
+use super::Scope;
+use super::change::PrefixShape;
+
+/// The keys that have watchers.
+#[derive(Debug, Default)]
+pub(super) struct Watches {
+    lists: DashMap<Scope, Arc<WaitList>>,
+    /// Counts the watchers of prefixes. A changed name is looked up only with these lengths.
+    shapes: Mutex<BTreeMap<PrefixShape, usize>>,
+}
+
+#[derive(Debug, Default)]
+struct WaitList {
+    watchers: AtomicUsize,
+    changes: AtomicU64,
+    changed: Notify,
+}
+
+impl Watches {
+    /// Registers a wait.
+    pub(super) fn watch(self: &Arc<Self>, key: &Scope) -> Watcher {
+        if let Some(shape) = key.shape() {
+            *self.lock_shapes().entry(shape).or_default() += 1;
+        }
+        let waiting = {
+            let entry = self.lists.entry(key.clone()).or_default();
+            // Counted under the shard's lock, so that the entry is not removed in between.
+            entry.watchers.fetch_add(1, Ordering::Relaxed);
+            Arc::clone(&entry)
+        };
+        Watcher {
+            seen: waiting.changes.load(Ordering::Acquire),
+            waiting,
+            watches: Arc::clone(self),
+            key: key.clone(),
+        }
+    }
+
+    /// Wakes the watchers of `key` if it has `moved`, which is called only if there are any.
+    pub(super) fn wake_if(&self, key: &Scope, moved: impl FnOnce(&Scope) -> bool) {
+        let waiting = self.lists.get(key).map(|entry| Arc::clone(&entry));
+        if let Some(waiting) = waiting.filter(|_| moved(key)) {
+            waiting.changes.fetch_add(1, Ordering::Release);
+            waiting.changed.notify_waiters();
+        }
+    }
+
+    /// Whether there is no watcher.
+    pub(super) fn is_empty(&self) -> bool {
+        self.lists.is_empty()
+    }
+
+    /// Lists all watched keys, for a change whose extent is not known.
+    pub(super) fn keys(&self) -> Vec<Scope> {
+        self.lists.iter().map(|entry| entry.key().clone()).collect()
+    }
+
+    /// Lists the shapes of the watched prefixes.
+    pub(super) fn shapes(&self) -> Vec<PrefixShape> {
+        self.lock_shapes().keys().copied().collect()
+    }
+
+    fn lock_shapes(&self) -> MutexGuard<'_, BTreeMap<PrefixShape, usize>> {
+        self.shapes.lock().expect("no holder panics")
+    }
+
+    #[cfg(test)]
+    pub(super) fn len(&self) -> usize {
+        self.lists.len()
+    }
+}
+
+/// One registered wait: created before the state is read, so that no change is missed.
+#[derive(Debug)]
+pub struct Watcher {
+    watches: Arc<Watches>,
+    key: Scope,
+    waiting: Arc<WaitList>,
+    seen: u64,
+}
+
+impl Watcher {
+    /// Waits for the next change of the key since this watcher was made, or since the last call.
+    /// Cancel-safe.
+    pub async fn changed(&mut self) {
+        loop {
+            // Made before the count is read: a wake-up between the two reaches it.
+            let notified = self.waiting.changed.notified();
+            let changes = self.waiting.changes.load(Ordering::Acquire);
+            if changes != self.seen {
+                self.seen = changes;
+                return;
+            }
+            notified.await;
+        }
+    }
+}
+
+impl Drop for Watcher {
+    fn drop(&mut self) {
+        self.waiting.watchers.fetch_sub(1, Ordering::Relaxed);
+        let unused =
+            |_: &Scope, waiting: &mut Arc<WaitList>| waiting.watchers.load(Ordering::Relaxed) == 0;
+        self.watches.lists.remove_if_mut(&self.key, unused);
+        if let Some(shape) = self.key.shape() {
+            let mut shapes = self.watches.lock_shapes();
+            if let Some(count @ 2..) = shapes.remove(&shape) {
+                shapes.insert(shape, count - 1);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalog::WatchKey;
+
+    impl Watches {
+        fn wake(&self, key: &Scope) {
+            self.wake_if(key, |_| true);
+        }
+    }
+
+    fn key(service: &str) -> Scope {
+        WatchKey::ServiceHealth(service.parse().unwrap()).into()
+    }
+
+    #[tokio::test]
+    async fn a_change_before_the_wait_is_not_missed() {
+        let watches = Arc::new(Watches::default());
+        let mut web = watches.watch(&key("web"));
+        watches.wake(&key("WEB"));
+        web.changed().await;
+    }
+
+    #[tokio::test]
+    async fn other_keys_do_not_wake() {
+        let watches = Arc::new(Watches::default());
+        let mut web = watches.watch(&key("web"));
+        let mut all = watches.watch(&WatchKey::Services.into());
+        watches.wake(&WatchKey::Services.into());
+        tokio::select! {
+            biased;
+            () = web.changed() => panic!("not its key"),
+            () = all.changed() => {}
+        }
+    }
+
+    #[tokio::test]
+    async fn entries_go_with_their_last_watcher() {
+        let watches = Arc::new(Watches::default());
+        let (first, second) = (watches.watch(&key("web")), watches.watch(&key("web")));
+        drop(first);
+        assert_eq!(watches.len(), 1);
+        drop(second);
+        assert_eq!(watches.len(), 0);
+    }
+
+    #[tokio::test]
+    async fn an_abandoned_wait_can_be_taken_up_again() {
+        let watches = Arc::new(Watches::default());
+        let mut web = watches.watch(&key("web"));
+        tokio::select! {
+            biased;
+            () = web.changed() => panic!("nothing changed"),
+            () = std::future::ready(()) => {}
+        }
+        watches.wake(&key("web"));
+        web.changed().await;
+    }
+}

@@ -1,0 +1,247 @@
+//! Applies the log and publishes the state, with its projection: the views that DNS answers from.
+//!
+//! **Invariant**: the `Writer` is not `Clone`. On a server, Raft's state machine owns it.
+//! **Invariant**: a command changes everything that it names or, if it is refused, nothing.
+//! **Invariant**: a batch is published in this order: projection, state, wake-ups, outcomes. A caller
+//! that has seen an outcome or an index finds at least that state in DNS and HTTP.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+
+use herald_types::Index;
+
+use super::change::{Broken, Names, Stop};
+use super::command::{Command, Outcome};
+use super::reader::{Publication, Reader};
+use super::{Changes, Operation, Projection, Scope, State};
+
+/// A broken invariant while applying: a bug or a damaged log, never a user's mistake. Nothing of
+/// the batch was published; the caller stops writing and says why, DNS goes on from memory.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the state is corrupt at index {index}: {what}")]
+pub struct Corrupt {
+    /// Position in the log.
+    pub index: Index,
+    /// The broken invariant.
+    pub what: String,
+}
+
+/// The one writer of the state.
+#[derive(Debug)]
+pub struct Writer {
+    state: State,
+    /// The state that readers see: `state` before the batch in hand.
+    published: Arc<State>,
+    pub(super) shared: Arc<Publication>,
+}
+
+/// Opens an empty state.
+pub(super) fn open(projection: Projection) -> (Writer, Reader) {
+    let shared = Arc::new(Publication {
+        projection,
+        state: ArcSwap::default(),
+        watches: Arc::default(),
+    });
+    let writer = Writer {
+        state: State::default(),
+        published: shared.state.load_full(),
+        shared: Arc::clone(&shared),
+    };
+    (writer, Reader { shared })
+}
+
+impl Writer {
+    /// Gives the position in the log up to which everything is applied.
+    pub fn applied(&self) -> Index {
+        self.state.applied
+    }
+
+    /// Gives the published state.
+    pub fn state(&self) -> Arc<State> {
+        Arc::clone(&self.published)
+    }
+
+    /// Applies committed commands in log order and publishes once.
+    ///
+    /// # Errors
+    /// [`Corrupt`]: nothing of the batch is published.
+    pub fn apply(&mut self, batch: Vec<(Index, Command)>) -> Result<Vec<Outcome>, Corrupt> {
+        let mut changes = Changes::default();
+        let outcomes = batch
+            .into_iter()
+            .map(|(index, command)| self.apply_one(index, command, &mut changes));
+        let outcomes: Result<Vec<_>, _> = outcomes.collect();
+        let outcomes = outcomes.inspect_err(|_| self.roll_back())?;
+        let before = self.publish(&changes)?;
+        // A watcher that registers after this look loads the state that was just published.
+        if !self.shared.watches.is_empty() {
+            let keys = changes.catalog.keys.into_iter().map(Scope::Catalog);
+            self.wake(&before, keys.collect::<HashSet<_>>());
+            self.wake_names(&changes.names);
+        }
+        Ok(outcomes)
+    }
+
+    /// Replaces the state by that of a snapshot, and wakes all reads that can see a difference.
+    ///
+    /// # Errors
+    /// [`Corrupt`]: `state` is older than what is applied, or differs at the same index; nothing changed.
+    pub fn install(&mut self, mut state: State) -> Result<(), Corrupt> {
+        let (index, here) = (state.applied, self.state.applied);
+        if index < here {
+            let what = Broken("a snapshot that is older than what is applied");
+            return Err(corrupt(index, what));
+        }
+        if index == here {
+            let what = Broken("a snapshot that differs from what the log gave");
+            let is_equal = state.digest() == self.state.digest();
+            return is_equal.then_some(()).ok_or_else(|| corrupt(index, what));
+        }
+        let changes = state.succeed(&self.published);
+        self.state = state;
+        let before = self.publish(&changes)?;
+        self.wake(&before, self.shared.watches.keys());
+        Ok(())
+    }
+
+    /// Begins a start with the state of a snapshot, or with an empty one.
+    ///
+    /// # Errors
+    /// [`Corrupt`]: readers have seen another state already.
+    pub fn recover(mut self, state: State) -> Result<Recovery, Corrupt> {
+        if self.published.applied != Index::ZERO {
+            let what = Broken("what was kept comes after something was published");
+            return Err(corrupt(state.applied, what));
+        }
+        self.state = state;
+        Ok(Recovery { writer: self })
+    }
+
+    fn apply_one(
+        &mut self,
+        index: Index,
+        command: Command,
+        changes: &mut Changes,
+    ) -> Result<Outcome, Corrupt> {
+        if index <= self.state.applied {
+            let what = Broken("an entry that is not after the last one");
+            return Err(corrupt(index, what));
+        }
+        self.state.applied = index;
+        changes.begin_command();
+        let published = &self.published;
+        let applied = self.state.with_revision(changes, |state, changes| {
+            apply_all(state, command.operations, published, changes)
+        });
+        applied.map_err(|broken| corrupt(index, broken))
+    }
+
+    /// Publishes the projection and then the state; returns the state before.
+    fn publish(&mut self, changes: &Changes) -> Result<Arc<State>, Corrupt> {
+        let projection = &self.shared.projection;
+        if let Err(broken) = self.state.project(&self.published, changes, projection) {
+            let error = corrupt(self.state.applied, broken);
+            self.roll_back();
+            return Err(error);
+        }
+        Ok(self.publish_state())
+    }
+
+    fn publish_state(&mut self) -> Arc<State> {
+        self.published = Arc::new(self.state.clone());
+        self.shared.state.swap(Arc::clone(&self.published))
+    }
+
+    fn roll_back(&mut self) {
+        self.state = State::clone(&self.published);
+    }
+
+    fn wake(&self, before: &State, scopes: impl IntoIterator<Item = Scope>) {
+        let moved = |scope: &Scope| before.index_of(scope) != self.published.index_of(scope);
+        for scope in scopes {
+            self.shared.watches.wake_if(&scope, moved);
+        }
+    }
+
+    /// Wakes the watchers of changed names and of their prefixes, each once. It compares no indexes:
+    /// that of a prefix takes a scan.
+    fn wake_names(&self, changed: &[Names]) {
+        let (watches, mut woken) = (&self.shared.watches, HashSet::new());
+        let shapes = watches.shapes();
+        for names in changed.iter().flat_map(|name| name.enclosing(&shapes)) {
+            watches.wake_if(&names.into(), |scope| woken.insert(scope.clone()));
+        }
+    }
+}
+
+/// A state that is being restored at a start. Readers see an empty one until [`Recovery::finish`], so
+/// entries change in place and the projection is made only once.
+#[derive(Debug)]
+pub struct Recovery {
+    writer: Writer,
+}
+
+impl Recovery {
+    /// Gives the position in the log up to which everything is applied.
+    pub fn applied(&self) -> Index {
+        self.writer.applied()
+    }
+
+    /// Applies commands that were committed before the start, in log order.
+    ///
+    /// # Errors
+    /// [`Corrupt`]: this state is of no use.
+    pub fn apply(&mut self, batch: Vec<(Index, Command)>) -> Result<(), Corrupt> {
+        let mut changes = Changes::default();
+        for (index, command) in batch {
+            self.writer.apply_one(index, command, &mut changes)?;
+        }
+        Ok(())
+    }
+
+    /// Publishes the state.
+    pub fn finish(self) -> Writer {
+        let mut writer = self.writer;
+        writer.state.project_whole(&writer.shared.projection);
+        writer.publish_state();
+        writer
+    }
+}
+
+/// Applies the operations of one command: all of them, or none.
+fn apply_all(
+    state: &mut State,
+    operations: Vec<Operation>,
+    published: &State,
+    changes: &mut Changes,
+) -> Result<Outcome, Broken> {
+    // One operation refuses before it changes anything; several need a way back.
+    let changing = operations.iter().skip_while(|it| it.is_inert());
+    let steps: usize = changing.map(Operation::steps).sum();
+    let before = (steps > 1).then(|| state.clone());
+    let (noted, mut replies) = (changes.names.len(), Vec::new());
+    for operation in operations {
+        match state.apply(operation, published, changes) {
+            Ok(reply) => replies.extend(reply),
+            Err(Stop::Broken(broken)) => return Err(broken),
+            Err(Stop::Refused(refusal)) => {
+                if let Some(before) = before {
+                    *state = before;
+                    changes.names.truncate(noted);
+                }
+                return Ok(Outcome::Refused(refusal));
+            }
+        }
+    }
+    let index = state.applied;
+    Ok(Outcome::Applied { index, replies })
+}
+
+fn corrupt(index: Index, Broken(what): Broken) -> Corrupt {
+    Corrupt {
+        index,
+        what: what.to_owned(),
+    }
+}

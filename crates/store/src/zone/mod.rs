@@ -1,0 +1,188 @@
+//! The zone that other name servers transfer: its serial, its settings, and what recent serials held.
+//!
+//! The table is empty until a leader publishes the zone. From then on each command that changes a node
+//! or an eligible instance raises the serial by one, and leaves their former state in the journal.
+//!
+//! **Invariant**: one serial has one content on all servers: it follows from the log alone.
+//! **Invariant**: the journal ends at the current serial and has no gaps. It is in no snapshot.
+
+mod revision;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use imbl::Vector;
+
+use self::revision::Former;
+pub use self::revision::Revision;
+use super::catalog::{Catalog, Marks};
+use super::change::At;
+use super::stored::{Decoder, Encoder, Stored, StoredError, record};
+use super::table::{Table, Value};
+use herald_types::Timestamp;
+
+/// Kind of the operation, and number of the table.
+pub const KIND: u16 = 25;
+/// Age in milliseconds above which a command leaves the journal.
+const JOURNAL_MILLIS: u64 = 10 * 60 * 1_000;
+/// Most nodes and instances in the journal.
+const JOURNAL_ENTRIES_MAX: usize = 65_536;
+
+/// A table with one row, which has no name.
+pub type Versions = Table<KIND, Version>;
+
+/// The published zone.
+#[derive(Clone, Debug, Default)]
+pub struct Zone {
+    pub(super) version: Versions,
+    /// The time and the changes of each command that led to the current serial, oldest first.
+    journal: Vector<(Timestamp, Arc<[Former]>)>,
+    entries: usize,
+}
+
+/// The serial of the zone, and the settings that its records follow.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Version {
+    /// The serial of the SOA record.
+    pub serial: Serial,
+    /// The leader's settings.
+    pub settings: Arc<Settings>,
+}
+
+/// The part of the leader's `dns_config` that shapes the zone. Times are in seconds.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Settings {
+    /// Time between two refreshes of a secondary.
+    pub refresh: u32,
+    /// Time after which a secondary retries a failed refresh.
+    pub retry: u32,
+    /// Time after which a secondary without a primary stops answering.
+    pub expire: u32,
+    /// TTL of negative answers, and of the SOA record.
+    pub negative_ttl: u32,
+    /// TTL of the records of nodes.
+    pub node_ttl: u32,
+    /// TTLs by name of a service, or by a prefix that ends in `*`.
+    pub service_ttl: BTreeMap<String, u32>,
+    /// Whether instances with a warning are left out.
+    pub only_passing: bool,
+    /// Most records of one name and type.
+    pub records_max: u16,
+}
+
+impl Settings {
+    /// Encodes the four times that end the RDATA of the SOA record (RFC 1035 §3.3.13).
+    pub fn timers(&self) -> [[u8; 4]; 4] {
+        [self.refresh, self.retry, self.expire, self.negative_ttl].map(u32::to_be_bytes)
+    }
+}
+
+/// A serial number, which wraps around (RFC 1982).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+pub struct Serial(pub u32);
+
+impl Serial {
+    /// Gives the serial after this one.
+    #[must_use]
+    pub fn next(self) -> Self {
+        Self(self.0.wrapping_add(1))
+    }
+
+    /// Whether it is less than half the range ahead of `other` (RFC 1982 §3.2).
+    pub fn is_after(self, other: Self) -> bool {
+        self.0.wrapping_sub(other.0).cast_signed() > 0
+    }
+
+    /// Gives the later of two serials.
+    #[must_use]
+    pub fn later(self, other: Self) -> Self {
+        if other.is_after(self) { other } else { self }
+    }
+}
+
+impl Zone {
+    /// Gives serial and settings; `None` until a leader has published the zone.
+    pub fn version(&self) -> Option<&Version> {
+        self.version.get("").map(|row| &row.value)
+    }
+
+    /// Gives all that differed at `serial`; `None` if the journal does not reach it.
+    pub fn since(&self, serial: Serial) -> Option<Revision> {
+        let steps = self.version()?.serial.0.wrapping_sub(serial.0);
+        let first = self.journal.len().checked_sub(steps.try_into().ok()?)?;
+        let commands = self.journal.skip(first);
+        Some(Revision::condense(
+            commands.iter().flat_map(|(_, it)| it.iter()),
+        ))
+    }
+
+    /// Begins the zone anew, at the serial of `version` or after the current one.
+    ///
+    /// The journal goes, so that each secondary takes the whole zone: its serial may come from another
+    /// history, as after a restore.
+    pub(super) fn publish(&mut self, mut version: Version, at: &mut At<'_>) {
+        if let Some(current) = self.version() {
+            version.serial = current.serial.next().later(version.serial);
+        }
+        self.version.put("", version, at);
+        (self.journal, self.entries) = (Vector::new(), 0);
+    }
+
+    /// Raises the serial if the zone of the catalog `new` differs from that of `old` at `marks`.
+    pub(super) fn revise(
+        &mut self,
+        (old, new): (&Catalog, &Catalog),
+        marks: &Marks,
+        time: Timestamp,
+        at: &mut At<'_>,
+    ) {
+        let Some(mut version) = self.version().cloned() else {
+            return;
+        };
+        let changed = Former::list(old, new, marks, &version.settings);
+        if changed.is_empty() {
+            return;
+        }
+        version.serial = version.serial.next();
+        self.version.put("", version, at);
+        self.entries += changed.len();
+        self.journal.push_back((time, changed.into()));
+        while let Some((then, oldest)) = self.journal.front()
+            && (self.entries > JOURNAL_ENTRIES_MAX
+                || time.0.saturating_sub(then.0) > JOURNAL_MILLIS)
+        {
+            self.entries -= oldest.len();
+            self.journal.pop_front();
+        }
+    }
+}
+
+impl Value for Version {}
+
+impl Stored for Version {
+    fn put(&self, out: &mut Encoder) {
+        self.serial.0.put(out);
+        self.settings.put(out);
+    }
+
+    fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError> {
+        Ok(Self {
+            serial: Serial(Stored::take(from)?),
+            settings: Arc::new(Stored::take(from)?),
+        })
+    }
+}
+
+record!(Settings, "octets after the last setting of a zone" {
+    refresh: required,
+    retry: required,
+    expire: required,
+    negative_ttl: required,
+    node_ttl: required,
+    service_ttl: required,
+    only_passing: required,
+    records_max: required,
+});
+
+#[cfg(test)]
+mod tests;

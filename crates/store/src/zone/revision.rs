@@ -1,0 +1,134 @@
+//! The nodes and instances that an earlier serial of the zone had otherwise.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use herald_types::{NodeName, ServiceId, ServiceName};
+
+use super::Settings;
+use crate::catalog::index::{InstanceView, NodeView, eligibility};
+use crate::catalog::{Catalog, Instance, Marks};
+
+/// The instances of one service by node and id; `None` for one that was not in the zone.
+type Instances = BTreeMap<(NodeName, ServiceId), Option<Arc<InstanceView>>>;
+
+/// A node or an instance as it was before a command; `None` if it was not in the zone.
+#[derive(Debug)]
+pub(super) enum Former {
+    Node(NodeName, Option<Arc<NodeView>>),
+    Instance(
+        ServiceName,
+        (NodeName, ServiceId),
+        Option<Arc<InstanceView>>,
+    ),
+}
+
+impl Former {
+    /// Lists those of `marks` that the zone of `old` has otherwise than that of `new`.
+    pub(super) fn list(
+        old: &Catalog,
+        new: &Catalog,
+        marks: &Marks,
+        settings: &Settings,
+    ) -> Vec<Self> {
+        let mut all = Vec::new();
+        for name in &marks.nodes {
+            let [before, after] = [old, new].map(|it| it.node(name).map(|node| node.view()));
+            if before.map(|it| addresses(it)) != after.map(|it| addresses(it)) {
+                all.push(Self::Node(name.clone(), before.cloned()));
+            }
+        }
+        for (service, owners) in &marks.instances {
+            for owner @ (node, id) in owners {
+                let [before, after] = [old, new].map(|catalog| {
+                    let instance = catalog.node(node)?.instance(id)?;
+                    settings
+                        .view(catalog, instance)
+                        .filter(|_| instance.service.name == *service)
+                });
+                if before.as_deref().map(content) != after.as_deref().map(content) {
+                    all.push(Self::Instance(service.clone(), owner.clone(), before));
+                }
+            }
+        }
+        all
+    }
+}
+
+/// The way back from the current serial to an earlier one.
+#[derive(Clone, Debug, Default)]
+pub struct Revision {
+    nodes: BTreeMap<NodeName, Option<Arc<NodeView>>>,
+    services: BTreeMap<ServiceName, Instances>,
+}
+
+impl Revision {
+    /// Condenses the journal from some serial on: of each node and instance the oldest form counts.
+    pub(super) fn condense<'a>(oldest_first: impl Iterator<Item = &'a Former>) -> Self {
+        let mut all = Self::default();
+        for former in oldest_first {
+            match former {
+                Former::Node(name, view) => {
+                    all.nodes
+                        .entry(name.clone())
+                        .or_insert_with(|| view.clone());
+                }
+                Former::Instance(service, owner, view) => {
+                    let instances = all.services.entry(service.clone()).or_default();
+                    instances
+                        .entry(owner.clone())
+                        .or_insert_with(|| view.clone());
+                }
+            }
+        }
+        all
+    }
+
+    /// Lists the nodes that differed, as they were.
+    pub fn nodes(&self) -> impl Iterator<Item = (&NodeName, Option<&NodeView>)> {
+        self.nodes.iter().map(|(name, it)| (name, it.as_deref()))
+    }
+
+    /// Lists the services that differed.
+    pub fn services(&self) -> impl Iterator<Item = &ServiceName> {
+        self.services.keys()
+    }
+
+    /// Gives the instances that a service had, from those that it has `now`.
+    pub fn undo(&self, service: &ServiceName, now: &[Arc<InstanceView>]) -> Vec<Arc<InstanceView>> {
+        let Some(changed) = self.services.get(service) else {
+            return now.to_vec();
+        };
+        let is_kept =
+            |it: &&Arc<InstanceView>| !changed.contains_key(&(it.node.name.clone(), it.id.clone()));
+        let kept = now.iter().filter(is_kept);
+        kept.chain(changed.values().flatten()).cloned().collect()
+    }
+}
+
+impl Settings {
+    /// Lists the instances of a service that are in the zone.
+    pub fn instances(&self, catalog: &Catalog, service: &ServiceName) -> Vec<Arc<InstanceView>> {
+        let all = catalog
+            .service(service)
+            .into_iter()
+            .flat_map(|it| it.instances());
+        all.filter_map(|it| self.view(catalog, it)).collect()
+    }
+
+    fn view(&self, catalog: &Catalog, instance: &Instance) -> Option<Arc<InstanceView>> {
+        let view = eligibility(catalog.node(&instance.node)?, instance).ok();
+        view.filter(|view| !(self.only_passing && view.warning))
+    }
+}
+
+/// Picks the parts of a node that its records are made of.
+fn addresses(node: &NodeView) -> impl PartialEq {
+    (node.v4, node.v6, &node.host)
+}
+
+/// Picks the parts of an instance that its records are made of.
+fn content(view: &InstanceView) -> impl PartialEq {
+    let addresses = (view.v4, view.v6, &view.target, addresses(&view.node));
+    (addresses, view.port, view.weight, &view.tags, view.doubted)
+}

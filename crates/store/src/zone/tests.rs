@@ -1,0 +1,146 @@
+//! The serial and the journal through a writer, with each command in its stored form.
+
+use herald_types::{Address, Check, CheckType, Index, Node, Service, Status};
+
+use super::*;
+use crate::catalog::{self, Deregistration, Registration};
+use crate::{Command, Operation, Writer, open_server, snapshot, stored};
+
+fn publish(serial: u32, only_passing: bool) -> Operation {
+    let settings = Settings {
+        only_passing,
+        service_ttl: [("w*".to_owned(), 70_000)].into(),
+        ..Settings::default()
+    };
+    Operation::Zone(Version {
+        serial: Serial(serial),
+        settings: Arc::new(settings),
+    })
+}
+
+/// Registers `web` on `n1`, with a check.
+fn register(port: u16, status: Status, output: &str) -> Operation {
+    let mut service = Service::new("web".parse().unwrap(), "web".parse().unwrap());
+    service.port = port;
+    let check = Check {
+        id: "c".parse().unwrap(),
+        name: "c".into(),
+        status,
+        notes: "".into(),
+        output: output.into(),
+        service_id: Some(service.id.clone()),
+        check_type: CheckType::Ttl,
+        definition: None,
+        rest: None,
+    };
+    let registration = Registration {
+        node: Node::new("n1".parse().unwrap(), Address::from_text("10.0.0.1")),
+        skip_node_update: false,
+        service: Some(service),
+        checks: vec![check],
+    };
+    catalog::Operation::from(registration).into()
+}
+
+fn remove_node() -> Operation {
+    catalog::Operation::Deregister(Deregistration::Node("n1".parse().unwrap())).into()
+}
+
+fn command(operations: Vec<Operation>, millis: u64) -> Command {
+    let octets = stored::encode(&Command::new(0, operations));
+    stored::decode(&stored::stamp(octets, Timestamp(millis))).unwrap()
+}
+
+/// Applies one command at a time; gives the serial then.
+fn apply(writer: &mut Writer, operations: Vec<Operation>, millis: u64) -> Option<u32> {
+    let index = writer.applied().next();
+    writer
+        .apply(vec![(index, command(operations, millis))])
+        .unwrap();
+    Some(writer.state().zone.version()?.serial.0)
+}
+
+/// Lists commands, each with the serial after it.
+fn log() -> Vec<(Vec<Operation>, Option<u32>)> {
+    use Status::{Critical, Passing, Warning};
+    vec![
+        (vec![register(1, Passing, "")], None),
+        (vec![publish(u32::MAX, false)], Some(u32::MAX)),
+        (vec![register(2, Passing, "")], Some(0)),
+        (vec![register(2, Passing, "other output")], Some(0)),
+        // Both weights are 1.
+        (vec![register(2, Warning, "")], Some(0)),
+        (vec![register(2, Critical, "")], Some(1)),
+        (vec![register(3, Critical, "")], Some(1)),
+        (
+            vec![register(3, Passing, ""), register(3, Critical, "")],
+            Some(1),
+        ),
+        (
+            vec![register(3, Passing, ""), register(4, Passing, "")],
+            Some(2),
+        ),
+        (vec![publish(0, true)], Some(3)),
+        (vec![register(4, Warning, "")], Some(4)),
+        (vec![remove_node()], Some(5)),
+        (vec![publish(1_000, true)], Some(1_000)),
+    ]
+}
+
+#[test]
+fn the_serial_rises_by_one_for_each_command_that_changes_the_zone() {
+    let (mut writer, _) = open_server();
+    for (step, (operations, serial)) in log().into_iter().enumerate() {
+        assert_eq!(apply(&mut writer, operations, 1), serial, "step {step}");
+    }
+}
+
+#[test]
+fn the_serial_does_not_depend_on_how_a_server_cuts_its_batches() {
+    for length in 1..=log().len() {
+        let (mut writer, _) = open_server();
+        let entries = (1..).zip(log()).take(length);
+        let batch = entries.map(|(index, (operations, _))| (Index(index), command(operations, 1)));
+        writer.apply(batch.collect()).unwrap();
+        let serial = writer.state().zone.version().map(|it| it.serial.0);
+        assert_eq!(serial, log()[length - 1].1);
+    }
+}
+
+#[test]
+fn the_journal_reaches_back_ten_minutes_and_never_past_a_new_beginning() {
+    let (mut writer, _) = open_server();
+    let known = |writer: &Writer| -> Vec<u32> {
+        let state = writer.state();
+        (0..20)
+            .filter(|it| state.zone.since(Serial(*it)).is_some())
+            .collect()
+    };
+    apply(&mut writer, vec![publish(10, false)], 1);
+    for (port, millis) in [(1, 1), (2, 2), (3, JOURNAL_MILLIS + 1)] {
+        apply(
+            &mut writer,
+            vec![register(port, Status::Passing, "")],
+            millis,
+        );
+    }
+    assert_eq!(known(&writer), [10, 11, 12, 13]);
+    apply(&mut writer, vec![remove_node()], JOURNAL_MILLIS + 2);
+    assert_eq!(known(&writer), [11, 12, 13, 14]);
+    apply(&mut writer, vec![publish(0, false)], JOURNAL_MILLIS + 2);
+    assert_eq!(known(&writer), [15]);
+}
+
+#[test]
+fn a_snapshot_has_serial_and_settings_but_no_journal() {
+    let (mut writer, _) = open_server();
+    apply(&mut writer, vec![publish(10, true)], 1);
+    apply(&mut writer, vec![register(1, Status::Passing, "")], 1);
+    let state = writer.state();
+    let mut octets = Vec::new();
+    snapshot::write(&state, &mut octets).unwrap();
+    let loaded = snapshot::read(&mut &octets[..]).unwrap();
+    assert_eq!(loaded.zone.version(), state.zone.version());
+    assert_eq!(loaded.digest(), state.digest());
+    assert!(loaded.zone.since(Serial(10)).is_none() && state.zone.since(Serial(10)).is_some());
+}

@@ -1,0 +1,163 @@
+//! What other datacenters mean to a node or a service: its addresses there, and its failover.
+
+use std::fmt;
+use std::str::FromStr;
+use std::sync::Arc;
+
+use itertools::Itertools as _;
+
+use super::{Address, Datacenter, DatacenterError, Meta, Node, Service};
+
+/// Most datacenters that one name fails over to.
+const DATACENTERS_MAX: usize = 8;
+
+/// The datacenters that answer a service's name, in this order, while it has no eligible instance.
+#[derive(Clone, Debug, Default, PartialEq, Eq, derive_more::Deref)]
+pub struct Failover(Arc<[Datacenter]>);
+
+/// The value of [`Failover::KEY`] is no list of datacenters. Nothing was changed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum FailoverError {
+    /// An entry is no name of a datacenter.
+    #[error("Invalid meta {key}: {0}", key = Failover::KEY)]
+    Name(#[from] DatacenterError),
+    /// There are too many entries.
+    #[error("Invalid meta {key}: {0} datacenters, at most {DATACENTERS_MAX} are allowed", key = Failover::KEY)]
+    Count(usize),
+}
+
+impl Failover {
+    /// The key in the metadata of a service.
+    pub const KEY: &str = "dns-failover";
+
+    /// Reads it from the metadata of a service; `None` if the key is not there.
+    ///
+    /// # Errors
+    /// [`FailoverError`].
+    pub fn of(meta: &Meta) -> Result<Option<Self>, FailoverError> {
+        meta.get(Self::KEY).map(str::parse).transpose()
+    }
+}
+
+/// Reads names with commas between them. The empty text is the empty list.
+impl FromStr for Failover {
+    type Err = FailoverError;
+
+    fn from_str(text: &str) -> Result<Self, FailoverError> {
+        let names = text.trim().split_terminator(',').map(str::trim);
+        match names.clone().count() {
+            count if count > DATACENTERS_MAX => Err(FailoverError::Count(count)),
+            _ => Ok(Self(names.map(str::parse).try_collect()?)),
+        }
+    }
+}
+
+impl fmt::Display for Failover {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}", self.iter().format(","))
+    }
+}
+
+/// Finds the tagged address for other datacenters. Users write `wan`, and agents add the other two.
+pub fn wan_tag<T>(find: impl FnMut(&str) -> Option<T>) -> Option<T> {
+    ["wan", "wan_ipv4", "wan_ipv6"].into_iter().find_map(find)
+}
+
+impl Node {
+    /// Makes its WAN address the one that DNS answers, if it has one.
+    pub fn translate(&mut self) {
+        let tagged = &mut self.tagged_addresses;
+        let Some(wan) = wan_tag(|tag| tagged.get(tag).filter(|it| !it.is_none()).cloned()) else {
+            return;
+        };
+        let v6 = tagged
+            .remove("wan_ipv6")
+            .filter(|it| is_second_address(it, &wan, &self.address));
+        *tagged = v6.map(|it| ("lan_ipv6".into(), it)).into_iter().collect();
+        self.address = wan;
+    }
+}
+
+impl Service {
+    /// Makes its WAN address the one that DNS answers, if it has one. The port is that of the same tag.
+    pub fn translate(&mut self) {
+        let tagged = self.tagged_addresses.as_deref();
+        let Some(wan) = wan_tag(|tag| tagged?.get(tag).cloned()) else {
+            return;
+        };
+        if wan.port != 0 {
+            self.port = wan.port;
+        }
+        if wan.address.is_none() {
+            return;
+        }
+        let v6 = tagged
+            .and_then(|all| all.get("wan_ipv6"))
+            .cloned()
+            .filter(|it| {
+                it.port == wan.port && is_second_address(&it.address, &wan.address, &self.address)
+            });
+        self.tagged_addresses = v6.map(|it| Box::new([("lan_ipv6".into(), it)].into()));
+        self.address = wan.address;
+    }
+}
+
+/// Whether `v6` is answered beside `wan`. An agent copies the LAN address into that tag by itself.
+fn is_second_address(v6: &Address, wan: &Address, lan: &Address) -> bool {
+    v6 != lan && wan.ip().is_some_and(|ip| ip.is_ipv4())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::TaggedAddress;
+
+    #[test]
+    fn a_failover_is_a_short_list_of_datacenters() {
+        let read = |text: &str| text.parse::<Failover>().map(|it| it.to_string());
+        assert_eq!(read(" DC2, dc3 ").unwrap(), "dc2,dc3");
+        assert_eq!(read("").unwrap(), "");
+        for (text, reason) in [
+            ("dc2 dc3", "may only have letters"),
+            ("dc2,,dc3", "has 0 octets"),
+            ("a,b,c,d,e,f,g,h,i", "9 datacenters, at most 8"),
+        ] {
+            let error = read(text).unwrap_err().to_string();
+            assert!(
+                error.starts_with("Invalid meta dns-failover: ") && error.contains(reason),
+                "{error}"
+            );
+        }
+    }
+
+    fn translated(tags: &[(&str, &str, u16)]) -> (String, u16, Vec<String>) {
+        let mut service = Service::new("w".parse().unwrap(), "w".parse().unwrap());
+        (service.address, service.port) = (Address::from_text("10.0.0.2"), 81);
+        let tagged = tags.iter().map(|&(tag, address, port)| {
+            let address = Address::from_text(address);
+            (tag.into(), TaggedAddress { address, port })
+        });
+        service.tagged_addresses = Some(Box::new(tagged.collect()));
+        service.translate();
+        let left = service.tagged_addresses.iter().flat_map(|all| all.iter());
+        let left = left
+            .filter(|(tag, _)| tag.starts_with("lan"))
+            .map(|(_, it)| it.address.to_string());
+        (service.address.to_string(), service.port, left.collect())
+    }
+
+    #[test]
+    fn address_and_port_come_from_one_tag_and_the_users_own_goes_first() {
+        let added = [("lan_ipv4", "10.0.0.2", 81), ("wan_ipv4", "10.0.0.2", 81)];
+        let with = |more: &[_]| translated(&[&added, more].concat());
+        let wan = ("wan", "198.51.100.2", 9081);
+        assert_eq!(with(&[]), ("10.0.0.2".into(), 81, vec![]));
+        assert_eq!(with(&[wan]), ("198.51.100.2".into(), 9081, vec![]));
+        assert_eq!(with(&[("wan", "198.51.100.2", 0)]).1, 81);
+        assert_eq!(
+            with(&[wan, ("wan_ipv6", "2001:db8::2", 9081)]).2,
+            ["2001:db8::2"]
+        );
+        assert!(with(&[wan, ("wan_ipv6", "2001:db8::2", 7)]).2.is_empty());
+    }
+}

@@ -1,0 +1,116 @@
+//! Limits on memory, which count bytes and not items.
+
+use serde_json::{Value, json};
+
+use crate::support::agent::TestAgent;
+use crate::support::eventually;
+use crate::support::http::{Connection, get, put};
+use crate::support::parts::{Parts, config};
+
+/// Starts an agent whose catalog has no room for a text of this length, and returns such a text.
+async fn small_catalog() -> (TestAgent, String) {
+    let agent = TestAgent::with(r#"{"limits": {"catalog_octets_max": 30000}}"#).await;
+    (agent, "x".repeat(30_000))
+}
+
+#[tokio::test]
+async fn a_full_catalog_refuses_updates_that_grow_it_but_no_change_of_status() {
+    let (agent, long) = small_catalog().await;
+    let register = async |mut body: Value| {
+        (body["Node"], body["Address"]) = (json!("x"), json!("10.0.0.1"));
+        put(
+            agent.http_address(),
+            "/v1/catalog/register",
+            &body.to_string(),
+        )
+        .await
+        .status
+    };
+    let check = |status: &str, output: &str| json!({"Check": {"Name": "c", "Status": status, "Output": output}});
+    assert_eq!(
+        register(json!({"Service": {"Service": "web", "Tags": ["ab"]}})).await,
+        200
+    );
+    assert_eq!(register(check("passing", "fine")).await, 200);
+
+    for growing in [
+        json!({"Service": {"Service": "web", "Tags": [long]}}),
+        json!({"TaggedAddresses": {&long: "10.0.0.1"}}),
+        check("passing", &long),
+    ] {
+        assert_eq!(register(growing).await, 429);
+    }
+    assert_eq!(
+        register(json!({"Service": {"Service": "web", "Tags": ["cd"]}})).await,
+        200
+    );
+    assert_eq!(register(check("critical", &long)).await, 200);
+    let stored = get(agent.http_address(), "/v1/health/node/x").await.json()[0].take();
+    assert_eq!(
+        json!([stored["Status"], stored["Output"]]),
+        json!(["critical", "xxxx"])
+    );
+
+    let maintenance = json!({"CheckID": "_node_maintenance", "Name": "m", "Notes": long});
+    assert_eq!(register(json!({"Check": maintenance})).await, 200);
+    let stored = get(agent.http_address(), "/v1/health/node/x").await.json()[0].take();
+    assert_eq!(stored["Notes"], long[..256]);
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn a_status_reaches_a_full_catalog_while_its_service_waits_for_room() {
+    let (agent, long) = small_catalog().await;
+    let service = |tag: &str| json!({"Name": "web", "Tags": [tag], "Check": {"TTL": "1h", "Status": "passing"}});
+    let stored = async || {
+        get(agent.http_address(), "/v1/health/checks/web")
+            .await
+            .json()[0]
+            .take()
+    };
+    agent.register(service("short")).await;
+    eventually(async || stored().await["Status"] == "passing").await;
+
+    agent.register(service(&long)).await;
+    agent
+        .put("/v1/agent/check/fail/service:web", Value::Null)
+        .await;
+
+    eventually(async || stored().await["Status"] == "critical").await;
+    assert_eq!(stored().await["ServiceTags"], json!(["short"]));
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn responses_that_nobody_reads_take_bounded_memory() {
+    let mut config = config();
+    config.max_response_bytes = 2 << 20;
+    let parts = Parts::start_with(config, false).await;
+    // More than the buffers of both sockets take.
+    let value = "v".repeat(524_288);
+    for key in 0..16 {
+        put(parts.address, &format!("/v1/kv/{key}"), &value).await;
+    }
+    let mut idle = Connection::open(parts.address).await;
+    idle.send(b"GET /v1/kv/?recurse HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        .await;
+    // Encoding 8 MiB takes an unoptimised build many seconds on a busy machine.
+    crate::support::cluster::within(async || idle.has_answer()).await;
+
+    let refused = get(parts.address, "/v1/kv/0?raw").await;
+    assert_eq!(
+        (refused.status, refused.header("Retry-After")),
+        (503, Some("1"))
+    );
+    assert_eq!(get(parts.address, "/v1/kv/?keys").await.status, 200);
+    for (verb, outcome) in [("get", "has succeeded"), ("delete", "was applied")] {
+        let operations =
+            json!([{"KV": {"Verb": "get", "Key": "0"}}, {"KV": {"Verb": verb, "Key": "1"}}]);
+        let refused = put(parts.address, "/v1/txn", &operations.to_string()).await;
+        assert_eq!(refused.status, 500);
+        assert!(refused.text().contains(outcome), "{}", refused.text());
+    }
+
+    drop(idle);
+    eventually(async || get(parts.address, "/v1/kv/0?raw").await.status == 200).await;
+}

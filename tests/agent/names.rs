@@ -1,0 +1,98 @@
+//! Who has the name of a node: an agent that comes back elsewhere, another machine in its place, and a
+//! second one that nobody meant to have that name.
+
+use serde_json::json;
+
+use herald_testkit::Directory;
+
+use crate::cli::agent::Running;
+use crate::cli::program;
+use crate::support::agent::TestAgent;
+use crate::support::eventually;
+use crate::support::http::get;
+
+/// A client agent named `c1` at `ip`, which keeps what it has in `data` and runs one service.
+async fn client(server: &TestAgent, ip: &str, data: &Directory, service: &str) -> Running {
+    let services = json!({"services": [{"name": service, "port": 80}]});
+    let file = data.write("agent.json", &services.to_string());
+    let (bind, join) = (
+        format!("-bind={ip}"),
+        format!("-retry-join={}", server.lan()),
+    );
+    let arguments = [
+        "-node=c1",
+        "-retry-interval=100ms",
+        &bind,
+        &join,
+        "-data-dir",
+        data.0.to_str().unwrap(),
+        "-config-file",
+        file.to_str().unwrap(),
+    ];
+    Running::start(program(), &arguments).await
+}
+
+/// Waits until the instances of `web` are at `ip` and nowhere else.
+async fn web_is_at(server: &TestAgent, ip: &str) {
+    eventually(async || server.ask("web.service.consul A").await.data() == [ip]).await;
+}
+
+#[tokio::test]
+async fn an_agent_that_was_killed_and_comes_back_elsewhere_is_answered_there_at_once() {
+    let (server, data) = (TestAgent::start().await, Directory::new());
+    let mut first = client(&server, "127.0.0.2", &data, "web").await;
+    web_is_at(&server, "127.0.0.2").await;
+    first.child.kill().await.unwrap();
+    let mut again = client(&server, "127.0.0.3", &data, "web").await;
+    web_is_at(&server, "127.0.0.3").await;
+    again.child.kill().await.unwrap();
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn another_machine_under_the_name_of_a_dead_one_is_answered_at_once() {
+    let server = TestAgent::start().await;
+    let (old, new) = (Directory::new(), Directory::new());
+    let mut first = client(&server, "127.0.0.2", &old, "web").await;
+    web_is_at(&server, "127.0.0.2").await;
+    first.child.kill().await.unwrap();
+    let mut second = client(&server, "127.0.0.3", &new, "web").await;
+    web_is_at(&server, "127.0.0.3").await;
+    second.child.kill().await.unwrap();
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_second_agent_with_the_name_of_a_living_one_changes_nothing_in_the_catalog() {
+    let server = TestAgent::start().await;
+    let (one, other) = (Directory::new(), Directory::new());
+    let mut first = client(&server, "127.0.0.2", &one, "web").await;
+    web_is_at(&server, "127.0.0.2").await;
+    let mut second = client(&server, "127.0.0.3", &other, "intruder").await;
+    let addresses = [
+        format!("127.0.0.2:{}", first.port("LAN")),
+        format!("127.0.0.3:{}", second.port("LAN")),
+    ];
+    // The logs of both name both, and the catalog has refused what the second one runs.
+    let both = ["uses the name c1", &addresses[0], &addresses[1]];
+    let refused = ["telling the catalog failed", "is reserved by node"];
+    first.lines_with(&[&both]).await;
+    second.lines_with(&[&both, &refused]).await;
+    let services = async || {
+        let services = get(server.http_address(), "/v1/catalog/node/c1").await;
+        let services = services.json()["Services"].clone();
+        let names = services.as_object().unwrap().keys();
+        names.cloned().collect::<Vec<_>>()
+    };
+    assert_eq!(services().await, ["web"]);
+    // Nor is its leave taken for that of the first one.
+    let (code, _, lines) = second.end("TERM").await;
+    assert_eq!(code, 0, "{lines:?}");
+    assert_eq!(services().await, ["web"]);
+    let members = get(server.http_address(), "/v1/agent/members").await;
+    assert_eq!(members.json()[0]["Name"], "c1");
+    assert_eq!(members.json()[0]["Status"], 1);
+    web_is_at(&server, "127.0.0.2").await;
+    first.child.kill().await.unwrap();
+    server.stop().await;
+}

@@ -1,0 +1,288 @@
+//! The watches of an agent's configuration.
+
+use std::sync::{Arc, Mutex};
+
+use serde_json::{Value, json};
+
+use herald_client::kv::{Condition, KvClient};
+use herald_testkit::Directory;
+
+use crate::cli::herald;
+use crate::support::agent::TestAgent;
+use crate::support::eventually;
+use crate::support::http::get;
+use crate::support::peers::{Identity, Peer, answer};
+
+/// Gives `watch` a handler that appends its input to the file `name`.
+fn recorded(mut watch: Value, directory: &Directory, name: &str) -> Value {
+    watch["args"] = json!(["sh", "-c", "cat >>$0", directory.0.join(name)]);
+    watch
+}
+
+/// Waits until the handler of the file `name` has run `count` times, and gives its inputs.
+async fn runs(directory: &Directory, name: &str, count: usize) -> Vec<Value> {
+    eventually(async || directory.lines(name).len() >= count).await;
+    let lines = directory.lines(name);
+    assert_eq!(lines.len(), count, "{lines:?}");
+    lines.iter().map(|it| it.parse().unwrap()).collect()
+}
+
+async fn start(watches: Value) -> TestAgent {
+    TestAgent::with(&json!({"watches": watches}).to_string()).await
+}
+
+async fn write(agent: &TestAgent, key: &str, value: &str) {
+    let keys = KvClient::new(agent.http.clone(), Vec::new());
+    let written = keys.put(key, value.as_bytes(), 0, Condition::Always).await;
+    assert!(written.unwrap());
+}
+
+async fn shows(agent: &TestAgent, figure: &str) {
+    let path = "/v1/agent/metrics?format=prometheus";
+    let text = async || get(agent.http_address(), path).await.text();
+    eventually(async || text().await.lines().any(|line| line == figure)).await;
+}
+
+#[tokio::test]
+async fn handlers_of_keys_run_at_the_start_and_at_each_change() {
+    let directory = Directory::new();
+    let command = format!("echo $CONSUL_INDEX >>{}/index", directory.0.display());
+    let agent = start(json!([
+        recorded(json!({"type": "key", "key": "app/a b"}), &directory, "key"),
+        recorded(json!({"type": "keyprefix", "prefix": "app/"}), &directory, "prefix"),
+        {"type": "key", "key": "app/a b", "handler": command},
+    ]))
+    .await;
+    assert_eq!(runs(&directory, "key", 1).await, [Value::Null]);
+    assert_eq!(runs(&directory, "prefix", 1).await, [Value::Null]);
+    runs(&directory, "index", 1).await;
+    write(&agent, "app/a b", "x").await;
+    let index = &runs(&directory, "index", 2).await[1];
+    runs(&directory, "key", 2).await;
+    let entry = format!(
+        r#"{{"Key":"app/a b","CreateIndex":{index},"ModifyIndex":{index},"LockIndex":0,"Flags":0,"Value":"eA==","Session":""}}"#
+    );
+    assert_eq!(directory.lines("key")[1], entry);
+    runs(&directory, "prefix", 2).await;
+    write(&agent, "app/other", "").await;
+    assert_eq!(
+        runs(&directory, "prefix", 3).await[2][1]["Key"],
+        "app/other"
+    );
+    let keys = KvClient::new(agent.http.clone(), Vec::new());
+    keys.delete("app/a b", None).await.unwrap();
+    assert_eq!(runs(&directory, "key", 3).await[2], Value::Null);
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn handlers_see_the_catalog_and_take_no_connection_of_clients() {
+    let directory = Directory::new();
+    let watches = [
+        (json!({"type": "services"}), r#""web":["v1"]"#),
+        (json!({"type": "nodes", "stale": true}), r#""Node":"far""#),
+        (
+            json!({"type": "service", "service": "web", "tag": "v1"}),
+            r#""Port":81"#,
+        ),
+        (
+            json!({"type": "checks", "state": "warning"}),
+            r#""CheckID":"slow""#,
+        ),
+    ];
+    let name = |watch: &Value| watch["type"].as_str().unwrap().to_owned();
+    let all = watches
+        .clone()
+        .map(|(watch, _)| recorded(watch.clone(), &directory, &name(&watch)));
+    let config = json!({"watches": all, "limits": {"http_max_conns_per_client": 2}});
+    let agent = TestAgent::with(&config.to_string()).await;
+    for (watch, _) in &watches {
+        eventually(async || !directory.lines(&name(watch)).is_empty()).await;
+    }
+    let registration = json!({"Node": "far", "Address": "192.0.2.1",
+        "Service": {"Service": "web", "Tags": ["v1"], "Port": 81},
+        "Check": {"CheckID": "slow", "Name": "slow", "Status": "warning"}});
+    agent.register_in_catalog(registration).await;
+    for (watch, part) in &watches {
+        eventually(async || directory.lines(&name(watch)).concat().contains(part)).await;
+    }
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn a_reload_keeps_unchanged_watches_and_replays_nothing() {
+    let directory = Directory::new();
+    let event =
+        |name: &str, file| recorded(json!({"type": "event", "name": name}), &directory, file);
+    // Each file may have one watch, and none hides another.
+    let define =
+        |file, watch: Value| directory.write(file, &json!({"watches": [watch]}).to_string());
+    define("a.json", event("deploy", "kept"));
+    define("b.json", event("deploy", "changed"));
+    let agent = TestAgent::reading(&directory).await;
+    let fire = async |name| {
+        agent
+            .put(&format!("/v1/event/fire/{name}"), Value::Null)
+            .await;
+    };
+    let reload = async || agent.http.put("/v1/agent/reload", &Value::Null).await;
+    for count in [1, 2] {
+        if count == 2 {
+            fire("deploy").await;
+        }
+        runs(&directory, "kept", count).await;
+        runs(&directory, "changed", count).await;
+    }
+
+    define("b.json", json!({"type": "event"}));
+    let refusal = reload().await.unwrap_err().to_string();
+    assert!(refusal.contains("b.json:1: watches"), "{refusal}");
+    shows(&agent, "herald_watches 2").await;
+    define("b.json", event("restart", "changed"));
+    reload().await.unwrap();
+    assert_eq!(runs(&directory, "changed", 3).await[2], json!([]));
+    fire("deploy").await;
+    let kept = runs(&directory, "kept", 3).await;
+    assert_eq!(kept[2].as_array().unwrap().len(), 1);
+    assert_ne!(kept[2][0]["ID"], kept[1][0]["ID"]);
+    fire("restart").await;
+    assert_eq!(
+        runs(&directory, "changed", 4).await[3][0]["Name"],
+        "restart"
+    );
+    shows(
+        &agent,
+        "herald_watch_handler_runs_total{outcome=\"success\"} 7",
+    )
+    .await;
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn an_http_handler_gets_the_change_as_a_request() {
+    let requests = Arc::new(Mutex::new(Vec::new()));
+    let seen = Arc::clone(&requests);
+    let identity = Identity::new("nobody.example", b"http/1.1");
+    let peer = Peer::http(Some(&identity), move |request| {
+        seen.lock().unwrap().push(request.to_owned());
+        answer(
+            if request.ends_with("null\n") {
+                "200 OK"
+            } else {
+                "500 No"
+            },
+            "",
+        )
+    })
+    .await;
+    let request = json!({"path": format!("https://{}/hook?a=1", peer.address),
+        "header": {"X-Own": ["1"]}, "tls_skip_verify": true});
+    let watch =
+        json!({"type": "key", "key": "k", "handler_type": "http", "http_handler_config": request});
+    let agent = start(watch).await;
+    shows(
+        &agent,
+        "herald_watch_handler_runs_total{outcome=\"success\"} 1",
+    )
+    .await;
+    write(&agent, "k", "x").await;
+    shows(
+        &agent,
+        "herald_watch_handler_runs_total{outcome=\"failure\"} 1",
+    )
+    .await;
+    let request = requests.lock().unwrap()[1].clone();
+    let (head, body) = request.split_once("\r\n\r\n").unwrap();
+    let entry: Value = body.parse().unwrap();
+    assert_eq!(entry["Value"], "eA==");
+    let index = format!("x-consul-index: {}", entry["ModifyIndex"]);
+    for line in [
+        "POST /hook?a=1 HTTP/1.1",
+        "content-type: application/json",
+        "x-own: 1",
+        &index,
+    ] {
+        assert!(head.lines().any(|it| it == line), "{line} in {head}");
+    }
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn a_handler_that_never_ends_is_killed_and_the_watch_goes_on() {
+    let agent = start(json!({"type": "key", "key": "k", "args": ["yes"], "timeout": "50ms"})).await;
+    shows(
+        &agent,
+        "herald_watch_handler_runs_total{outcome=\"failure\"} 1",
+    )
+    .await;
+    write(&agent, "k", "x").await;
+    shows(
+        &agent,
+        "herald_watch_handler_runs_total{outcome=\"failure\"} 2",
+    )
+    .await;
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn watches_run_on_an_agent_without_http() {
+    let directory = Directory::new();
+    let watch = recorded(
+        json!({"type": "service", "service": "web"}),
+        &directory,
+        "seen",
+    );
+    let config = json!({"watches": [watch], "service": {"name": "web", "port": 81},
+        "ports": {"http": -1, "dns": -1, "serf_lan": 0, "serf_wan": 0, "server": 0}});
+    let file = directory.write("agent.json", &config.to_string());
+    let arguments = ["agent", "-dev", "-config-file", file.to_str().unwrap()];
+    let mut command = crate::cli::command(crate::cli::program(), &arguments);
+    let _agent = command.stdout(std::process::Stdio::null()).spawn().unwrap();
+    eventually(async || directory.lines("seen").concat().contains("\"Port\":81")).await;
+}
+
+#[tokio::test]
+async fn bad_definitions_are_refused_with_their_place() {
+    let http =
+        |config| format!(r#"type="nodes" handler_type="http" http_handler_config {{ {config} }}"#);
+    let cases = [
+        (r#"args=["x"]"#, "type is missing"),
+        (
+            r#"type="kv" args=["x"]"#,
+            "type=kv: expected key, keyprefix",
+        ),
+        (r#"type="key" args=["x"]"#, "type=key needs key"),
+        (
+            r#"type="nodes" tag="a" args=["x"]"#,
+            "tag is not for type=nodes",
+        ),
+        (r#"type="nodes""#, "a watch needs args"),
+        (r#"type="nodes" args=["x"] handler="y""#, "not both"),
+        (r#"type="nodes" args="x""#, "expected a list"),
+        (r#"type="nodes" arg=["x"]"#, "did you mean args?"),
+        (
+            r#"type="nodes" handler_type="grpc""#,
+            "expected script or http",
+        ),
+        (&http(""), "needs http_handler_config.path"),
+        (&http(r#"path="ftp://a/""#), "unsupported protocol scheme"),
+        (
+            &http(r#"path="http://a/" method="a b""#),
+            "no method may have",
+        ),
+    ];
+    let text = cases.map(|(fields, _)| format!("watches {{ {fields} }}\n"));
+    let directory = Directory::new();
+    let file = directory.write("w.hcl", &text.concat());
+    let finished = herald(&["validate", file.to_str().unwrap()]).await;
+    assert_eq!(finished.code, 1);
+    for (line, (_, reason)) in (1..).zip(cases) {
+        let place = format!("w.hcl:{line}: ");
+        let is_told = |it: &str| it.contains(&place) && it.contains(reason);
+        assert!(
+            finished.err.lines().any(is_told),
+            "{place}{reason} in {}",
+            finished.err
+        );
+    }
+}

@@ -1,0 +1,244 @@
+//! CNAME chains across the catalog, prepared queries, static zones and recursors.
+
+use std::fmt::Write as _;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use hickory_proto::op::ResponseCode;
+use hickory_proto::rr::rdata::CNAME;
+use hickory_proto::rr::{RData, Record};
+use itertools::Itertools as _;
+use serde_json::{Value, json};
+use tokio::net::TcpStream;
+
+use herald_client::dns::{Answer, Question};
+use herald_client::{Transport, dig};
+use herald_testkit::Directory;
+
+use crate::support::agent::TestAgent;
+use crate::support::http::{get, request};
+use crate::support::recursor::{
+    DAY, addresses, asks, delayed, denial, query, receive, scripted, send,
+};
+
+const ZONE: &str = "$TTL 60\n@ SOA ns host 1 1 1 1 30\n@ NS ns\nwww A 192.0.2.80\n\
+    svc CNAME web.service.consul.\nout CNAME www.example.\nquery CNAME web.query.consul.\n\
+    gone CNAME none.service.consul.\nring CNAME ring.service.consul.\nmany CNAME many.service.consul.\n\
+    child NS ns.example.\nbelow CNAME www.child\nc0 CNAME www\n";
+
+/// Starts an agent with the zone `corp.`, the service and query `web`, and services with these hosts.
+async fn agent(mut config: Value, hosts: &[(&str, &str)]) -> TestAgent {
+    let (zones, mut zone) = (Directory::new(), ZONE.to_owned());
+    (1..40).for_each(|link| writeln!(zone, "c{link} CNAME c{}", link - 1).unwrap());
+    zones.write("corp.zone", &zone);
+    config["zones_dir"] = json!(zones.0);
+    let agent = TestAgent::with(&config.to_string()).await;
+    for (name, host) in [("web", "10.0.0.1")].iter().chain(hosts) {
+        agent
+            .register(json!({"Name": name, "Address": host, "Port": 80}))
+            .await;
+    }
+    let query = json!({"Name": "web", "Service": {"Service": "web"}}).to_string();
+    let created = request(agent.http_address(), "POST", "/v1/query", &[], &query).await;
+    assert_eq!(created.status, 200);
+    agent
+}
+
+async fn with_recursors(recursors: &[SocketAddr], timeout: &str) -> TestAgent {
+    let config = json!({"recursors": recursors, "dns_config": {"recursor_timeout": timeout}});
+    agent(config, &[("db", "www.example")]).await
+}
+
+/// Sums an answer up: its code, the number of aliases, the records, and the owner of the SOA.
+fn summary(answer: &Answer) -> String {
+    let (records, message) = (answer.data(), &answer.message);
+    let aliases = message.answers.len() - records.len();
+    let owners = message.authorities.iter().map(|it| it.name.to_ascii());
+    let head = [dig::mnemonic(answer.code()), aliases.to_string()];
+    head.into_iter().chain(records).chain(owners).join(" ")
+}
+
+async fn assert_answers(agent: &TestAgent, cases: &[(&str, &str)]) {
+    for (question, expected) in cases {
+        let plain: Question = question.parse().unwrap();
+        for (transport, question) in [
+            (Transport::Udp, plain.clone()),
+            (Transport::Udp, plain.clone().with_edns(1232)),
+            (Transport::Tcp, plain),
+        ] {
+            let answer = agent.ask_as(transport, question).await;
+            assert_eq!(summary(&answer), *expected, "{answer}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_static_alias_leads_into_the_catalog() {
+    let agent = agent(json!({}), &[("ring", "ring.corp")]).await;
+    let cases = [
+        ("svc.corp A", "NOERROR 1 10.0.0.1"),
+        ("svc.corp AAAA", "NOERROR 1 service.consul."),
+        ("svc.corp SRV", "NOERROR 1 1 1 80 0a000001.addr.dc1.consul."),
+        ("svc.corp CNAME", "NOERROR 0 web.service.consul."),
+        ("query.corp A", "NOERROR 1 10.0.0.1"),
+        ("gone.corp A", "NXDOMAIN 1 service.consul."),
+        ("ring.corp A", "NOERROR 2"),
+        ("out.corp A", "NOERROR 1"),
+    ];
+    assert_answers(&agent, &cases).await;
+    let answer = agent.ask("svc.corp SRV").await;
+    assert!(answer.message.authoritative && answer.glue(&answer.targets()[0]).is_some());
+    let explained = get(agent.http_address(), "/v1/dns/explain?name=svc.corp").await;
+    assert!(explained.text().contains("10.0.0.1"));
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn a_host_name_of_the_catalog_leads_to_any_source() {
+    let hosts = [
+        ("static", "www.corp"),
+        ("query", "web.query.consul"),
+        ("back", "svc.corp"),
+        ("lost", "none.service.consul"),
+        ("a", "b.service.consul"),
+        ("b", "c.service.consul"),
+        ("c", "d.service.consul"),
+        ("d", "e.service.consul"),
+        ("e", "web.service.consul"),
+    ];
+    let agent = agent(json!({}), &hosts).await;
+    let node =
+        json!({"Node": "ext", "Address": "www.corp", "Service": {"Service": "db", "Port": 1}});
+    agent.register_in_catalog(node).await;
+    let cases = [
+        ("static.service.consul A", "NOERROR 1 192.0.2.80"),
+        ("static.service.consul AAAA", "NOERROR 1 corp."),
+        ("query.service.consul A", "NOERROR 1 10.0.0.1"),
+        ("back.service.consul A", "NOERROR 2 10.0.0.1"),
+        ("lost.service.consul A", "NXDOMAIN 1 service.consul."),
+        ("a.service.consul A", "NOERROR 5 10.0.0.1"),
+        ("e.service.consul AAAA", "NOERROR 1 service.consul."),
+        ("ext.node.consul A", "NOERROR 1 192.0.2.80"),
+    ];
+    assert_answers(&agent, &cases).await;
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn the_srv_target_of_a_node_with_a_host_name_is_that_name() {
+    let agent = agent(json!({}), &[]).await;
+    for (name, address) in [("db", ""), ("own", "own.service.consul")] {
+        let service = json!({"Service": name, "Address": address, "Port": 1});
+        let node = json!({"Node": "ext", "Address": "www.corp", "Service": service});
+        agent.register_in_catalog(node).await;
+        let answer = agent.ask(&format!("{name}.service.consul SRV")).await;
+        assert_eq!(answer.data(), ["1 1 1 www.corp."]);
+    }
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn a_long_chain_is_whole_or_fails() {
+    let agent = agent(json!({}), &[]).await;
+    let cases = [
+        ("c9.corp A", "NOERROR 10 192.0.2.80"),
+        ("c39.corp A", "SERVFAIL 0"),
+    ];
+    assert_answers(&agent, &cases).await;
+    // 31 aliases leave no room for the address in 512 bytes.
+    let cut = agent
+        .ask_as(Transport::Udp, "c30.corp A".parse().unwrap())
+        .await;
+    assert!(cut.message.truncation && cut.octets <= 512, "{cut}");
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn the_limits_of_a_service_hold_behind_an_alias() {
+    let agent = agent(json!({}), &[]).await;
+    for host in 1..=40 {
+        let service =
+            json!({"ID": format!("m{host}"), "Name": "many", "Address": format!("10.1.0.{host}")});
+        agent.register(service).await;
+    }
+    let plain: Question = "many.corp A".parse().unwrap();
+    for (transport, question, records) in [
+        (Transport::Udp, plain.clone(), 3),
+        (Transport::Udp, plain.clone().with_edns(512), 27),
+        (Transport::Tcp, plain, 40),
+    ] {
+        let answer = agent.ask_as(transport, question).await;
+        assert_eq!(
+            (answer.data().len(), answer.message.truncation),
+            (records, false)
+        );
+    }
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn chains_lead_to_the_recursors_and_back() {
+    let recursor = scripted(|query| {
+        if asks(query, "www.") {
+            return Some(addresses(query, &["192.0.2.7"]));
+        }
+        // A public zone points into the catalog, whose domain the recursor takes for missing.
+        let mut response = denial(query);
+        let target = RData::CNAME(CNAME("web.service.consul.".parse().unwrap()));
+        response.add_answer(Record::from_rdata(
+            query.queries[0].name.clone(),
+            DAY,
+            target,
+        ));
+        Some(response)
+    });
+    let agent = with_recursors(&[recursor.await], "2s").await;
+    let cases = [
+        ("out.corp A", "NOERROR 1 192.0.2.7"),
+        ("shop.example A", "NOERROR 1 10.0.0.1"),
+        ("www.child.corp A", "NOERROR 0 192.0.2.7"),
+        ("below.corp A", "NOERROR 1 192.0.2.7"),
+    ];
+    assert_answers(&agent, &cases).await;
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn an_alias_waits_for_a_slow_recursor_and_past_a_dead_one() {
+    let respond = |query: &_| Some(addresses(query, &["192.0.2.7"]));
+    let slow = vec![delayed(Duration::from_millis(1_300), respond).await];
+    let dead_first = vec![scripted(|_| None).await, scripted(respond).await];
+    for recursors in [slow, dead_first] {
+        let agent = with_recursors(&recursors, "2s").await;
+        let answer = agent.ask_as(Transport::Tcp, "db.service.consul A".parse().unwrap());
+        assert_eq!(summary(&answer.await), "NOERROR 1 192.0.2.7");
+        agent.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn an_alias_whose_target_is_not_answered_is_servfail() {
+    // The recursor's timeout ends the one, and that of the chain the other.
+    for timeout in ["100ms", "60s"] {
+        let agent = with_recursors(&[scripted(|_| None).await], timeout).await;
+        let answer = agent.ask("db.service.consul A").await;
+        assert_eq!(summary(&answer), "SERVFAIL 0");
+        let errors = dig::extended_errors(answer.message.edns.as_ref().unwrap());
+        assert_eq!(errors, [(22, String::new())]);
+        let alias = agent.ask("db.service.consul CNAME").await;
+        assert_eq!(alias.code(), ResponseCode::NoError);
+        agent.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn a_static_alias_that_waits_lets_later_queries_over_tcp_pass() {
+    let agent = with_recursors(&[scripted(|_| None).await], "60s").await;
+    let mut stream = TcpStream::connect(agent.dns()).await.unwrap();
+    for name in ["out.corp.", "web.service.consul."] {
+        send(&mut stream, &query(name)).await.unwrap();
+    }
+    let first = receive(&mut stream).await.unwrap();
+    assert_eq!(first.queries[0].name.to_ascii(), "web.service.consul.");
+    agent.stop().await;
+}

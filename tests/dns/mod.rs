@@ -1,0 +1,11 @@
+//! DNS through real sockets.
+
+mod aliases;
+mod answers;
+mod client_agent;
+mod dig;
+mod explain;
+mod recursor_faults;
+mod recursors;
+mod static_zones;
+mod transfer;

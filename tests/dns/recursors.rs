@@ -1,0 +1,369 @@
+//! Names outside the zones. The recursor is another agent with static zones, or a socket that is silent.
+
+use std::fmt::Write as _;
+use std::net::{SocketAddr, UdpSocket};
+
+use hickory_proto::op::{Message, Query, ResponseCode};
+use hickory_proto::rr::RecordType;
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+use herald_client::Transport;
+use herald_client::dns::{Answer, Question, ask};
+use herald_testkit::Directory;
+
+use crate::support::agent::{LIMIT, TestAgent};
+use crate::support::eventually;
+use crate::support::http::{get, request};
+
+const APEX: &str = "$TTL 300\n@ SOA ns.example. host.example. 1 1 1 1 60\n@ NS ns.example.\n";
+
+/// Starts a name server for `example.`, where `www` has `address`, and for 192.0.2.0/24.
+async fn recursor(address: &str) -> TestAgent {
+    let zones = Directory::new();
+    let mut zone = format!("{APEX}www A {address}\nalias CNAME www\nbrief 0 A {address}\n");
+    (0..200).for_each(|host| writeln!(zone, "many A 10.1.0.{host}").unwrap());
+    zones.write("example.zone", &zone);
+    zones.write(
+        "2.0.192.in-addr.arpa.zone",
+        &format!("{APEX}7 PTR www.example.\n"),
+    );
+    TestAgent::with(&json!({"zones_dir": zones.0}).to_string()).await
+}
+
+fn silent() -> (UdpSocket, SocketAddr) {
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let address = socket.local_addr().unwrap();
+    (socket, address)
+}
+
+async fn using(recursors: &[SocketAddr], dns_config: Value) -> TestAgent {
+    let config = json!({"recursors": recursors, "dns_config": dns_config});
+    let agent = TestAgent::with(&config.to_string()).await;
+    agent
+        .register(json!({"Name": "web", "Address": "10.0.0.1"}))
+        .await;
+    agent
+}
+
+async fn count(agent: &TestAgent, metric: &str) -> u64 {
+    let text = get(agent.http_address(), "/v1/agent/metrics?format=prometheus")
+        .await
+        .text();
+    let lines = text
+        .lines()
+        .filter(|line| !line.starts_with('#') && line.contains(metric));
+    lines
+        .map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap())
+        .sum()
+}
+
+/// Makes a prepared query that has the name of its service.
+async fn prepare_query(agent: &TestAgent, service: &str) {
+    let body = json!({"Name": service, "Service": {"Service": service}}).to_string();
+    assert_eq!(
+        request(agent.http_address(), "POST", "/v1/query", &[], &body)
+            .await
+            .status,
+        200
+    );
+}
+
+fn plain(question: &str) -> Question {
+    question.parse().unwrap()
+}
+
+fn types(answer: &Answer) -> Vec<RecordType> {
+    answer
+        .message
+        .answers
+        .iter()
+        .map(hickory_proto::rr::Record::record_type)
+        .collect()
+}
+
+#[tokio::test]
+async fn answers_and_denials_are_relayed_and_then_come_from_the_cache() {
+    let upstream = recursor("192.0.2.7").await;
+    let agent = using(&[upstream.dns()], json!({})).await;
+    for transport in [Transport::Udp, Transport::Tcp] {
+        for (question, code, data) in [
+            ("wWw.example A", ResponseCode::NoError, &["192.0.2.7"][..]),
+            ("alias.example A", ResponseCode::NoError, &["192.0.2.7"]),
+            ("www.example AAAA", ResponseCode::NoError, &[]),
+            ("none.example A", ResponseCode::NXDomain, &[]),
+            (
+                "7.2.0.192.in-addr.arpa PTR",
+                ResponseCode::NoError,
+                &["www.example."],
+            ),
+            ("8.2.0.192.in-addr.arpa PTR", ResponseCode::NXDomain, &[]),
+        ] {
+            let answer = agent.ask_as(transport, plain(question)).await;
+            assert_eq!(
+                (answer.code(), answer.data()),
+                (code, data.iter().map(ToString::to_string).collect()),
+                "{answer}"
+            );
+            assert_eq!(answer.has_soa(), data.is_empty(), "{answer}");
+            let message = &answer.message;
+            assert!(
+                message.recursion_available && !message.authoritative && message.edns.is_none()
+            );
+            assert!(question.starts_with(message.queries[0].name.to_ascii().trim_end_matches('.')));
+        }
+    }
+    assert_eq!(
+        count(&agent, "recursor_lookups_total{outcome=\"cached\"}").await,
+        6
+    );
+    // With the recursor gone, only an answer with a TTL is still there.
+    assert_eq!(agent.ask("brief.example A").await.data(), ["192.0.2.7"]);
+    upstream.stop().await;
+    assert_eq!(agent.ask("www.example A").await.data(), ["192.0.2.7"]);
+    let failed = agent.ask("brief.example A").await;
+    assert_eq!(failed.code(), ResponseCode::ServFail);
+    assert!(failed.message.recursion_available && failed.message.edns.is_some());
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn own_names_and_transfers_never_reach_a_recursor() {
+    let (socket, address) = silent();
+    let agent = using(&[address], json!({})).await;
+    assert_eq!(
+        agent.ask("none.service.consul A").await.code(),
+        ResponseCode::NXDomain
+    );
+    assert_eq!(
+        agent.ask("1.0.0.10.in-addr.arpa PTR").await.data(),
+        ["web.service.dc1.consul."]
+    );
+    for question in ["example AXFR", "7.2.0.192.in-addr.arpa AXFR"] {
+        assert_eq!(
+            agent.ask_as(Transport::Tcp, plain(question)).await.code(),
+            ResponseCode::Refused
+        );
+    }
+    socket.set_nonblocking(true).unwrap();
+    assert!(socket.recv(&mut [0; 512]).is_err());
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn a_long_answer_is_cut_for_udp_and_whole_over_tcp() {
+    let upstream = recursor("192.0.2.7").await;
+    let agent = using(&[upstream.dns()], json!({})).await;
+    for (question, octets_max) in [
+        (plain("many.example A"), 512),
+        (plain("many.example A").with_edns(1232), 1232),
+    ] {
+        let answer = agent.ask_as(Transport::Udp, question).await;
+        assert!(
+            answer.message.truncation && answer.octets <= octets_max && answer.data().len() > 10
+        );
+        assert_eq!(answer.message.edns.is_some(), octets_max > 512);
+    }
+    assert_eq!(
+        agent
+            .ask_as(Transport::Tcp, plain("many.example A"))
+            .await
+            .data()
+            .len(),
+        200
+    );
+    let cached = count(&agent, "recursor_lookups_total{outcome=\"cached\"}").await;
+    assert_eq!(cached, 0, "long answers would fill the memory");
+    agent.stop().await;
+    upstream.stop().await;
+}
+
+#[tokio::test]
+async fn a_recursor_that_is_silent_or_refuses_passes_the_question_on() {
+    let ((_socket, dead), refusing) = (silent(), TestAgent::start().await);
+    let upstream = recursor("192.0.2.7").await;
+    let agent = using(
+        &[dead, refusing.dns(), upstream.dns()],
+        json!({"recursor_timeout": "1s"}),
+    )
+    .await;
+    for _ in 0..3 {
+        assert_eq!(
+            agent
+                .ask_as(Transport::Tcp, plain("brief.example A"))
+                .await
+                .data(),
+            ["192.0.2.7"]
+        );
+    }
+    assert_eq!(
+        count(&agent, "recursor_timeouts_total").await,
+        1,
+        "the silent one goes last"
+    );
+    for agent in [agent, refusing, upstream] {
+        agent.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn the_strategy_decides_which_recursor_is_asked_first() {
+    let (first, second) = (recursor("192.0.2.1").await, recursor("192.0.2.2").await);
+    for (strategy, expected) in [("sequential", 1), ("random", 2)] {
+        let agent = using(
+            &[first.dns(), second.dns()],
+            json!({"recursor_strategy": strategy}),
+        )
+        .await;
+        let mut seen = std::collections::BTreeSet::new();
+        for _ in 0..40 {
+            seen.extend(agent.ask("brief.example A").await.data());
+        }
+        assert!(
+            seen.len() == expected && seen.contains("192.0.2.1"),
+            "{strategy}: {seen:?}"
+        );
+        agent.stop().await;
+    }
+    first.stop().await;
+    second.stop().await;
+}
+
+#[tokio::test]
+async fn an_alias_to_an_outside_name_comes_with_its_address() {
+    let upstream = recursor("192.0.2.7").await;
+    for compression in [json!({}), json!({"disable_compression": true})] {
+        let agent = using(&[upstream.dns()], compression).await;
+        for (name, host) in [
+            ("db", "alias.example"),
+            ("lost", "none.example"),
+            ("inner", "web.service.consul"),
+        ] {
+            agent.register(json!({"Name": name, "Address": host})).await;
+        }
+        prepare_query(&agent, "db").await;
+        for question in ["db.service.consul A", "db.query.consul A"] {
+            let answer = agent.ask(question).await;
+            assert_eq!(
+                types(&answer),
+                [RecordType::CNAME, RecordType::CNAME, RecordType::A]
+            );
+            assert!(answer.data() == ["192.0.2.7"] && answer.message.authoritative);
+        }
+        let lost = agent.ask("lost.service.consul A").await;
+        assert_eq!(
+            (lost.code(), types(&lost)),
+            (ResponseCode::NXDomain, vec![RecordType::CNAME])
+        );
+        assert_eq!(
+            agent.ask("inner.service.consul A").await.data(),
+            ["10.0.0.1"]
+        );
+        agent.stop().await;
+    }
+    upstream.stop().await;
+}
+
+#[tokio::test]
+async fn a_dead_recursor_holds_a_bounded_number_of_queries_and_no_own_name() {
+    let (_socket, dead) = silent();
+    let agent = using(&[dead], json!({"recursor_timeout": "60s"})).await;
+    prepare_query(&agent, "web").await;
+    // More than the slow path has room for, and behind them names that take the fast and the slow path.
+    let names = (0..1_500).map(|it| format!("n{it}.example."));
+    let own = ["web.service.consul.", "web.query.consul."].map(str::to_owned);
+    let mut stream = tokio::net::TcpStream::connect(agent.dns()).await.unwrap();
+    for name in names.chain(own) {
+        let mut message = Message::query();
+        message.add_query(Query::query(name.parse().unwrap(), RecordType::A));
+        let octets = message.to_vec().unwrap();
+        let length = u16::try_from(octets.len()).unwrap().to_be_bytes();
+        stream
+            .write_all(&[&length[..], &octets].concat())
+            .await
+            .unwrap();
+    }
+    let (mut answered, mut failed) = (0, 0);
+    while answered < 2 || failed < 1_500 - 256 {
+        let length = tokio::time::timeout(LIMIT, stream.read_u16())
+            .await
+            .unwrap()
+            .unwrap();
+        let mut octets = vec![0; length.into()];
+        stream.read_exact(&mut octets).await.unwrap();
+        match Message::from_vec(&octets).unwrap().response_code {
+            ResponseCode::NoError => answered += 1,
+            _ => failed += 1,
+        }
+    }
+    assert_eq!(agent.ask("web.query.consul A").await.data(), ["10.0.0.1"]);
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn a_client_agent_forwards_without_servers_and_reverse_names_with_them() {
+    let upstream = recursor("192.0.2.7").await;
+    let config = json!({"server": false, "recursors": [upstream.dns()]}).to_string();
+    let client = TestAgent::try_named("c1", &config).await.unwrap();
+    assert_eq!(client.ask("www.example A").await.data(), ["192.0.2.7"]);
+    client
+        .put(&format!("/v1/agent/join/{}", upstream.lan()), Value::Null)
+        .await;
+    eventually(async || client.ask("7.2.0.192.in-addr.arpa PTR").await.data() == ["www.example."])
+        .await;
+    let answer = client
+        .ask_as(Transport::Tcp, plain("8.2.0.192.in-addr.arpa PTR"))
+        .await;
+    assert!(answer.code() == ResponseCode::NXDomain && !answer.message.authoritative);
+    client.stop().await;
+    upstream.stop().await;
+}
+
+#[tokio::test]
+async fn a_reload_adds_changes_and_removes_recursors() {
+    let (first, second) = (recursor("192.0.2.1").await, recursor("192.0.2.2").await);
+    let directory = Directory::new();
+    directory.write("c.json", "{}");
+    let agent = TestAgent::reading(&directory).await;
+    for (recursors, data) in [
+        (vec![first.dns()], "192.0.2.1"),
+        (vec![second.dns()], "192.0.2.2"),
+        (vec![], ""),
+    ] {
+        directory.write("c.json", &json!({"recursors": recursors}).to_string());
+        agent.put("/v1/agent/reload", Value::Null).await;
+        let answer = ask(agent.dns(), Transport::Udp, &plain("www.example A"), LIMIT)
+            .await
+            .unwrap();
+        assert_eq!(answer.data().concat(), data);
+        assert_eq!(answer.code() == ResponseCode::Refused, data.is_empty());
+    }
+    for agent in [agent, first, second] {
+        agent.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn reverse_names_above_an_address_go_to_the_recursors() {
+    let upstream = recursor("192.0.2.7").await;
+    let config = json!({"reverse_zones": ["10.in-addr.arpa"]});
+    let agent = using(&[upstream.dns()], config).await;
+    let answer = agent.ask("2.0.192.in-addr.arpa NS").await;
+    assert_eq!(answer.data(), ["ns.example."]);
+    for (question, is_own) in [
+        ("2.0.192.in-addr.arpa SOA", false),
+        ("2.0.192.in-addr.arpa DS", false),
+        ("in-addr.arpa SOA", false),
+        ("arpa DNSKEY", false),
+        ("1.0.0.2.ip6.arpa NS", false),
+        ("10.in-addr.arpa DS", false),
+        ("10.in-addr.arpa SOA", true),
+        ("0.10.in-addr.arpa NS", true),
+    ] {
+        let answer = agent.ask(question).await;
+        assert_eq!(answer.code(), ResponseCode::NoError, "{answer}");
+        assert_eq!(answer.message.authoritative, is_own, "{answer}");
+    }
+    agent.stop().await;
+    upstream.stop().await;
+}

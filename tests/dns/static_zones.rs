@@ -1,0 +1,260 @@
+//! Static zones against RFC 1034 §4.3.2, RFC 2308 and RFC 4592, and against NSD.
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::net::SocketAddr;
+
+use hickory_proto::op::{Message, ResponseCode};
+use hickory_proto::rr::{Record, RecordType};
+use itertools::Itertools as _;
+use serde_json::json;
+
+use herald_client::dns::{Answer, Question, ask};
+use herald_client::{Transport, dig};
+use herald_testkit::{Directory, Process, Signal, command};
+
+use crate::support::agent::{LIMIT, TestAgent};
+use crate::support::eventually;
+use crate::support::http::request;
+use crate::support::loopback;
+
+const ZONE: &str = r#"$TTL 300
+@ SOA ns host 1 3600 600 86400 60
+@ NS ns
+@ MX 10 mail
+ns A 192.0.2.53
+ns AAAA 2001:db8::53
+mail A 192.0.2.25
+www A 192.0.2.80
+www A 192.0.2.81
+_http._tcp SRV 1 1 80 www
+leaf.empty.branch TXT "leaf"
+*.wild A 192.0.2.1
+*.wild MX 10 any.wild
+host.wild TXT "own"
+leaf.empty.wild TXT "leaf"
+leaf.*.wild TXT "below the wildcard"
+leaf.*.hollow TXT "below an empty wildcard"
+*.alias CNAME www
+alias CNAME www
+twice CNAME alias
+to-wild CNAME any.wild
+to-empty CNAME branch
+to-missing CNAME missing
+to-child CNAME www.child
+to-outside CNAME www.elsewhere.
+ping CNAME pong
+pong CNAME ping
+child NS ns.child
+child NS ns
+child NS ns.elsewhere.
+ns.child A 192.0.2.54
+ns.child AAAA 2001:db8::54
+hidden.child A 192.0.2.55
+*.child A 192.0.2.56
+"#;
+
+/// Each kind of name in and around the records of [`ZONE`].
+const NAMES: &str = "ns www WWW missing a.b.missing below.www _http._tcp _tcp branch empty.branch \
+    leaf.empty.branch wild any.wild a.b.wild *.wild host.wild below.host.wild empty.wild \
+    other.empty.wild leaf.*.wild other.*.wild any.hollow any.alias alias twice to-wild to-empty \
+    to-missing to-child to-outside ping child ns.child hidden.child a.b.child many";
+
+async fn serve(zones: &Directory) -> TestAgent {
+    let mut zone = ZONE.to_owned();
+    (0..100).for_each(|host| writeln!(zone, "many A 10.0.0.{host}").unwrap());
+    zones.write("example.zone", &zone);
+    TestAgent::with(&json!({"zones_dir": zones.0}).to_string()).await
+}
+
+fn lines(records: &[Record]) -> Vec<String> {
+    let line = |record| {
+        dig::line(record)
+            .split_whitespace()
+            .join(" ")
+            .to_lowercase()
+    };
+    records.iter().map(line).sorted().collect()
+}
+
+#[tokio::test]
+async fn a_wildcard_stands_for_every_type_and_only_for_missing_names() {
+    let agent = serve(&Directory::new()).await;
+    assert_eq!(agent.ask("a.b.wild.example A").await.data(), ["192.0.2.1"]);
+    for (question, code) in [
+        ("any.wild.example AAAA", ResponseCode::NoError),
+        ("host.wild.example A", ResponseCode::NoError),
+        ("empty.wild.example A", ResponseCode::NoError),
+        ("any.hollow.example A", ResponseCode::NoError),
+        ("below.host.wild.example A", ResponseCode::NXDomain),
+        ("other.empty.wild.example A", ResponseCode::NXDomain),
+    ] {
+        let answer = agent.ask(question).await;
+        assert_eq!((answer.code(), answer.data().len()), (code, 0), "{answer}");
+    }
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn the_soa_of_a_denial_has_the_negative_ttl() {
+    let agent = serve(&Directory::new()).await;
+    for question in [
+        "missing.example A",
+        "www.example MX",
+        "to-missing.example A",
+    ] {
+        assert_eq!(agent.ask(question).await.message.authorities[0].ttl, 60);
+    }
+    assert_eq!(agent.ask("example SOA").await.message.answers[0].ttl, 300);
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn a_delegation_has_glue_and_is_not_authoritative() {
+    let agent = serve(&Directory::new()).await;
+    for question in ["child.example NS", "hidden.child.example A"] {
+        let message = agent.ask(question).await.message;
+        assert!(!message.authoritative && message.answers.is_empty());
+        assert_eq!(
+            (message.authorities.len(), message.additionals.len()),
+            (3, 4)
+        );
+    }
+    let parent = agent.ask("child.example DS").await;
+    assert!(parent.message.authoritative && parent.has_soa());
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn a_truncated_answer_has_its_opt_record_and_no_stray_byte() {
+    let agent = serve(&Directory::new()).await;
+    let question: Question = "many.example A".parse().unwrap();
+    for size in 600..620 {
+        let answer = agent
+            .ask_as(Transport::Udp, question.clone().with_edns(size))
+            .await;
+        assert!(answer.message.truncation && answer.message.edns.is_some());
+        assert_eq!(answer.octets, answer.message.to_vec().unwrap().len());
+        assert!(answer.octets <= size.into());
+    }
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn addresses_change_their_order() {
+    let (agent, mut firsts) = (serve(&Directory::new()).await, BTreeSet::new());
+    for _ in 0..40 {
+        firsts.insert(
+            agent.ask("www.example A").await.message.answers[0]
+                .data
+                .to_string(),
+        );
+    }
+    assert_eq!(firsts.len(), 2);
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn the_catalog_keeps_its_domain_within_a_static_zone() {
+    let zones = Directory::new();
+    zones.write("example.zone", ZONE);
+    let config = json!({"zones_dir": zones.0, "domain": "consul.example"});
+    let agent = TestAgent::with(&config.to_string()).await;
+    agent
+        .register(json!({"Name": "web", "Address": "10.0.0.1"}))
+        .await;
+    // Prepared queries take the slow path, as the names of static zones do.
+    let query = json!({"Name": "q", "Service": {"Service": "web"}}).to_string();
+    request(agent.http_address(), "POST", "/v1/query", &[], &query).await;
+    assert_eq!(
+        agent.ask("q.query.consul.example A").await.data(),
+        ["10.0.0.1"]
+    );
+    agent.stop().await;
+}
+
+/// Writes down all that the RFCs fix of an answer.
+fn essence(answer: Answer) -> String {
+    let mut message: Message = answer.message;
+    if message.truncation {
+        // The client discards these records, and servers differ in how many they send.
+        message.take_all_sections().for_each(drop);
+    }
+    // NSD adds the zone's own NS records and their addresses to a positive answer; that is optional.
+    let is_own_server =
+        |it: &Record| it.record_type() == RecordType::NS && it.name.to_ascii() == "example.";
+    if message
+        .authorities
+        .iter()
+        .any(|it| is_own_server(&lower(it)))
+    {
+        message.authorities.clear();
+        message
+            .additionals
+            .retain(|it| lower(it).name.to_ascii() != "ns.example.");
+    }
+    let sections = [&message.answers, &message.authorities, &message.additionals];
+    format!(
+        "{} aa={} tc={} opt={} {:?}",
+        dig::mnemonic(message.response_code),
+        message.authoritative,
+        message.truncation,
+        message.edns.is_some(),
+        sections.map(|records| lines(records)),
+    )
+}
+
+fn lower(record: &Record) -> Record {
+    Record::from_rdata(record.name.to_lowercase(), record.ttl, record.data.clone())
+}
+
+#[tokio::test]
+#[ignore = "needs nsd"]
+async fn the_answers_are_those_of_nsd() {
+    let zones = Directory::new();
+    let agent = serve(&zones).await;
+    let (nsd, directory) = (SocketAddr::from((loopback(1), 5_353)), zones.0.display());
+    let config = format!(
+        "server:\n ip-address: {}@{}\n username: \"\"\n zonesdir: {directory}\n database: \"\"\n \
+         pidfile: \"\"\n zonelistfile: list\n xfrdfile: state\n xfrdir: {directory}\n rrl-ratelimit: 0\n\
+         remote-control:\n control-enable: no\nzone:\n name: example\n zonefile: example.zone\n",
+        nsd.ip(),
+        nsd.port(),
+    );
+    let mut start = command("nsd");
+    start
+        .args(["-d", "-c"])
+        .arg(zones.write("nsd.conf", &config));
+    let mut process = Process::start(start, &zones.0.join("nsd.log")).unwrap();
+    let apex: Question = "example SOA".parse().unwrap();
+    eventually(async || ask(nsd, Transport::Tcp, &apex, LIMIT).await.is_ok()).await;
+
+    let names = NAMES.split(' ').map(|name| format!("{name}.example"));
+    let types = ["A", "AAAA", "CNAME", "DS", "MX", "NS", "SOA", "SRV", "TXT"];
+    let mut differences = Vec::new();
+    for (name, kind) in names.chain(["example".to_owned()]).cartesian_product(types) {
+        let plain: Question = format!("{name} {kind}").parse().unwrap();
+        for (transport, question) in [
+            (Transport::Udp, plain.clone()),
+            (Transport::Udp, plain.clone().with_edns(1232)),
+            (Transport::Tcp, plain),
+        ] {
+            let theirs = essence(ask(nsd, transport, &question, LIMIT).await.unwrap());
+            let ours = essence(agent.ask_as(transport, question).await);
+            if ours != theirs {
+                differences.push(format!(
+                    "{name} {kind}\n  herald: {ours}\n  NSD:    {theirs}"
+                ));
+            }
+        }
+    }
+    // Unlike SIGKILL, this also ends NSD's children.
+    process.signal(Signal::SIGTERM).unwrap();
+    eventually(async || process.exit_status().unwrap().is_some()).await;
+    assert!(
+        differences.is_empty(),
+        "{}",
+        differences.iter().dedup().join("\n")
+    );
+    agent.stop().await;
+}

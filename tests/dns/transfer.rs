@@ -1,0 +1,153 @@
+//! The zone of a running server. `tests/shipping/secondaries` gives it to the real name servers.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use hickory_proto::op::{Message, OpCode, ResponseCode};
+use hickory_proto::rr::RData;
+use serde_json::{Value, json};
+use tokio::net::UdpSocket;
+
+use herald_base::clock;
+use herald_client::Transport;
+use herald_testkit::Directory;
+
+use crate::support::agent::{LIMIT, TestAgent};
+use crate::support::eventually;
+
+async fn serial(agent: &TestAgent) -> u32 {
+    agent.ask("consul SOA").await.serial().unwrap()
+}
+
+/// Gives the first message of a transfer, which holds all of a small zone.
+async fn transfer(agent: &TestAgent) -> herald_client::dns::Answer {
+    agent
+        .ask_as(Transport::Tcp, "consul AXFR".parse().unwrap())
+        .await
+}
+
+async fn primary(transfer_keys: Value) -> TestAgent {
+    let agent =
+        TestAgent::with(&json!({"dns_config": {"transfer": transfer_keys}}).to_string()).await;
+    agent.settle().await;
+    eventually(async || transfer(&agent).await.code() == ResponseCode::NoError).await;
+    agent
+}
+
+/// Receives a NOTIFY; gives it with its serial and its sender.
+async fn notified(socket: &UdpSocket) -> (Message, u32, SocketAddr) {
+    let mut buffer = [0; 512];
+    let (length, sender) = tokio::time::timeout(LIMIT, socket.recv_from(&mut buffer))
+        .await
+        .unwrap()
+        .unwrap();
+    let message = Message::from_vec(&buffer[..length]).unwrap();
+    assert!(message.op_code == OpCode::Notify && message.authoritative);
+    let RData::SOA(soa) = &message.answers[0].data else {
+        panic!("{message}");
+    };
+    let serial = soa.serial;
+    (message, serial, sender)
+}
+
+#[tokio::test]
+async fn the_serial_begins_at_the_time_and_counts_the_changes_of_the_zone() {
+    let start = clock::since_epoch().as_secs();
+    let agent = primary(json!({"allow": ["127.0.0.0/8"]})).await;
+    let first = serial(&agent).await;
+    assert!(u64::from(first) >= start);
+    agent.put("/v1/kv/key", json!(1)).await;
+    let web = json!({"Node": "n2", "Address": "10.0.0.2", "Service": {"Service": "web"}});
+    agent.register_in_catalog(web.clone()).await;
+    agent.register_in_catalog(web).await;
+    let zone = transfer(&agent).await;
+    assert_eq!(
+        (serial(&agent).await, zone.serial()),
+        (first + 1, Some(first + 1))
+    );
+    assert!(zone.to_string().contains("web.service.consul."), "{zone}");
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn strangers_and_client_agents_transfer_nothing() {
+    for config in [
+        json!({}),
+        json!({"dns_config": {"transfer": {"allow": ["192.0.2.0/24"]}}}),
+        json!({"server": false, "dns_config": {"transfer": {"allow": ["127.0.0.0/8"]}}}),
+    ] {
+        let agent = TestAgent::with(&config.to_string()).await;
+        let answer = transfer(&agent).await;
+        assert_eq!(
+            (answer.code(), answer.message.answers.len()),
+            (ResponseCode::Refused, 0),
+            "{config}"
+        );
+        agent.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn a_reload_puts_the_serial_above_that_of_a_secondary_and_the_settings_into_the_zone() {
+    // The secondary holds the zone of an earlier cluster, whose serial ran far ahead of the time.
+    let ahead = u32::try_from(clock::since_epoch().as_secs()).unwrap() + 100_000_000;
+    let zones = Directory::new();
+    zones.write(
+        "consul.zone",
+        &format!("@ 0 SOA ns.consul. host.consul. {ahead} 1 1 1 1\n"),
+    );
+    let secondary =
+        TestAgent::with(&json!({"domain": "other", "zones_dir": zones.0}).to_string()).await;
+    let directory = Directory::new();
+    directory.write("c.json", "{}");
+    let agent = TestAgent::reading(&directory).await;
+    for refresh in [11, 12] {
+        let dns = json!({"soa": {"refresh": refresh}, "transfer": {"notify": [secondary.dns()]}});
+        directory.write("c.json", &json!({"dns_config": dns}).to_string());
+        agent.put("/v1/agent/reload", Value::Null).await;
+        let timers = format!(" {refresh} 5 2419200 0");
+        eventually(async || transfer(&agent).await.to_string().contains(&timers)).await;
+        assert!((ahead + 1..ahead + 10).contains(&serial(&agent).await));
+    }
+    agent.stop().await;
+    secondary.stop().await;
+}
+
+#[tokio::test]
+async fn a_notify_is_repeated_until_it_is_answered_and_changes_share_one() {
+    let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let agent =
+        primary(json!({"notify": [socket.local_addr().unwrap()], "notify_pause": "500ms"})).await;
+    let current = serial(&agent).await;
+    let mut unanswered = 0;
+    while unanswered < 2 {
+        unanswered += usize::from(notified(&socket).await.1 == current);
+    }
+    let (start, mut count) = (clock::now(), 0);
+    let change = async {
+        for port in 1..=50 {
+            let web = json!({"Node": "n2", "Address": "10.0.0.2", "Service": {"Service": "web", "Port": port}});
+            agent.register_in_catalog(web).await;
+        }
+    };
+    let answer = async {
+        loop {
+            let (message, serial, sender) = notified(&socket).await;
+            socket
+                .send_to(&message.into_response().to_vec().unwrap(), sender)
+                .await
+                .unwrap();
+            count += 1;
+            if serial == current + 50 {
+                return;
+            }
+        }
+    };
+    tokio::join!(change, answer);
+    assert!(
+        Duration::from_millis(500) * (count - 1) <= start.elapsed(),
+        "{count} in {:?}",
+        start.elapsed()
+    );
+    agent.stop().await;
+}

@@ -1,0 +1,313 @@
+//! The data and the files of the console, `herald status` and `herald history`, on one agent.
+//!
+//! `cluster::console` has several agents, and `shipping/console` the pages in a browser.
+
+use std::process::Stdio;
+
+use regex::Regex;
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+
+use crate::cli::{LIMIT, ask, command, program};
+use crate::kv::{acquires, said, send, session};
+use crate::support::agent::TestAgent;
+use crate::support::eventually;
+use crate::support::http::{get, request};
+
+/// Makes the registration of the instance of `service` on `node`, with one check.
+pub(crate) fn instance(service: &str, node: &str, status: &str, output: &str) -> Value {
+    json!({
+        "Node": node, "Address": "10.0.0.1", "Service": {"Service": service, "Port": 80},
+        "Check": {"CheckID": service, "ServiceID": service, "Status": status, "Output": output},
+    })
+}
+
+/// Starts an agent whose service `db` is down, and whose node `c` is dead.
+async fn troubled() -> TestAgent {
+    let agent = TestAgent::settled().await;
+    let dead = json!({"CheckID": "serfHealth", "Status": "critical"});
+    for registration in [
+        instance("db", "a", "critical", "dial tcp 10.0.0.1:80: refused\nmore"),
+        instance("db", "b", "critical", "dial tcp 10.0.0.2:80: refused"),
+        instance("web", "a", "passing", ""),
+        instance("web", "b", "warning", "disk 91 % full"),
+        instance("web", "c", "critical", "timeout"),
+        instance("mail", "a", "passing", ""),
+        json!({"Node": "c", "Address": "10.0.0.1", "Check": dead}),
+    ] {
+        agent.register_in_catalog(registration).await;
+    }
+    agent
+}
+
+async fn read(agent: &TestAgent, path: &str) -> Value {
+    let reply = send(agent.http_address(), &format!("GET internal/ui/{path}"), "").await;
+    assert_eq!(reply.status, 200, "{}", reply.text());
+    serde_json::from_str(&timeless(&reply.text())).unwrap()
+}
+
+/// Replaces each time by as many `T`.
+fn timeless(text: &str) -> String {
+    let time = Regex::new(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d{3})?Z").unwrap();
+    let masked = time.replace_all(text, |found: &regex::Captures<'_>| match found.get(1) {
+        Some(_) => "T".to_owned(),
+        None => "T".repeat(found[0].len()),
+    });
+    masked.into_owned()
+}
+
+/// Gives one field of each row.
+pub(crate) fn column(rows: &Value, name: &str) -> Vec<Value> {
+    let rows = rows.as_array().unwrap().iter();
+    rows.map(|row| row[name].clone()).collect()
+}
+
+#[tokio::test]
+async fn the_overview_counts_instances_and_groups_their_faults() {
+    let agent = troubled().await;
+    let overview = read(&agent, "overview").await;
+    let cause = |kind, text, status, service, instances| {
+        json!({"Kind": kind, "Text": text, "Status": status, "Instances": instances, "Since": "T",
+               "Services": [{"Name": service, "Instances": instances}], "More": 0})
+    };
+    let mut of_node = cause("node", "Node c does not answer", "critical", "web", 1);
+    of_node["Node"] = json!("c");
+    let expected = json!({
+        "Headline": "db is down", "Status": "critical", "Voters": {"Alive": 1, "All": 1},
+        "Services": {"All": 4, "Down": 1, "Degraded": 1}, "Nodes": {"All": 4, "Down": 1},
+        "Instances": {"All": 7, "Up": 4, "Troubled": 4, "Maintenance": 0},
+        "Causes": [
+            cause("output", "dial tcp …: refused", "critical", "db", 2),
+            of_node,
+            cause("output", "disk 91 % full", "warning", "web", 1),
+        ],
+        "Troubled": [
+            {"Name": "db", "Status": "critical", "Up": 0, "All": 2, "Since": "T",
+             "Output": "dial tcp …: refused", "Count": 2},
+            {"Name": "web", "Status": "warning", "Up": 2, "All": 3, "Since": "T",
+             "Output": "Node c does not answer", "Count": 1},
+        ],
+    });
+    for (name, value) in expected.as_object().unwrap() {
+        assert_eq!(&overview[name], value, "{name}");
+    }
+    let services = read(&agent, "overview/services").await;
+    assert_eq!(column(&services, "Up"), [1, 0, 1, 2]);
+    let nodes = read(&agent, "overview/nodes").await;
+    assert_eq!(column(&nodes, "Up")[..3], [2, 1, 0]);
+    assert_eq!(
+        column(&nodes, "Status")[..3],
+        ["passing", "passing", "critical"]
+    );
+    let counts = |total, passing, critical| json!({"Total": total, "Passing": passing, "Warning": 0, "Critical": critical});
+    let summary = read(&agent, "catalog-overview").await;
+    assert_eq!(summary["Nodes"], json!([counts(4, 3, 1)]));
+    assert_eq!(column(&summary["Services"], "Critical"), [0, 2, 0, 1]);
+}
+
+#[tokio::test]
+async fn a_service_is_down_since_its_first_fault_though_a_later_one_explains_more() {
+    let agent = TestAgent::settled().await;
+    let troubled = async || {
+        let overview = get(agent.http_address(), "/v1/internal/ui/overview").await;
+        overview.json()["Troubled"][0].clone()
+    };
+    agent
+        .register_in_catalog(instance("db", "a", "critical", "refused"))
+        .await;
+    let (before, then) = (troubled().await, herald_base::clock::timestamp());
+    eventually(async || herald_base::clock::timestamp() > then).await;
+    let dead = json!({"CheckID": "serfHealth", "Status": "critical"});
+    agent
+        .register_in_catalog(json!({"Node": "a", "Address": "10.0.0.1", "Check": dead}))
+        .await;
+    let after = troubled().await;
+    assert_eq!(after["Output"], "Node a does not answer");
+    assert!(before["Since"].is_string() && after["Since"] == before["Since"]);
+}
+
+#[tokio::test]
+async fn the_overview_is_bounded_and_says_how_much_there_is() {
+    let agent = TestAgent::settled().await;
+    for number in 0..210 {
+        let (service, output) = (format!("s{number:03}"), format!("{number} {:4000}.", ""));
+        agent
+            .register_in_catalog(instance(&service, "a", "critical", &output))
+            .await;
+    }
+    let overview = read(&agent, "overview").await;
+    assert_eq!(
+        overview["Headline"],
+        "s000, s001, s002 and 207 more are down"
+    );
+    let length = |name: &str| overview[name].as_array().unwrap().len();
+    assert_eq!((length("Causes"), length("Troubled")), (20, 200));
+    assert_eq!(overview["CauseCount"], 210);
+    assert!(overview.to_string().len() < 50_000);
+    let printed = ask(&agent, "status").await.out;
+    assert!(printed.contains("\nand 190 more\n") && printed.ends_with("\nand 10 more\n"));
+}
+
+#[tokio::test]
+async fn a_long_poll_of_the_overview_ends_when_only_an_output_changes() {
+    let agent = troubled().await;
+    let path = "/v1/internal/ui/overview";
+    let index = get(agent.http_address(), path).await.index();
+    let path = format!("{path}?index={index}");
+    let change = agent.register_in_catalog(instance("web", "b", "warning", "disk 92 % full"));
+    let (reply, ()) = tokio::join!(get(agent.http_address(), &path), change);
+    assert!(reply.index() > index);
+    eventually(async || read(&agent, "overview").await["Causes"][2]["Text"] == "disk 92 % full")
+        .await;
+}
+
+#[tokio::test]
+async fn the_history_selects_by_service_node_kind_and_time() {
+    let agent = troubled().await;
+    let texts =
+        async |query: &str| column(&read(&agent, &format!("history?{query}")).await, "Text");
+    let newest = ["Node c failed", "web on c: new check web is critical"];
+    assert_eq!(texts("service=WEB&limit=2").await, newest);
+    assert_eq!(texts("service=mail").await, ["mail on a was registered"]);
+    let registered = ["web on c was registered", "Node c was registered"];
+    assert_eq!(texts("node=c&kind=registration").await, registered);
+    assert_eq!(texts("until=1").await, [""; 0]);
+    assert_eq!(texts("since=99999999999999").await, [""; 0]);
+    for (query, error) in [
+        (
+            "kind=x",
+            "Invalid kind \"x\": expected one of status, registration, deregistration, membership, leadership",
+        ),
+        ("limit=10001", "Invalid limit 10001: at most 10000"),
+        (
+            "since=noon",
+            "Invalid since \"noon\": expected a number from 0 to 18446744073709551615",
+        ),
+    ] {
+        let line = format!("GET internal/ui/history?{query}");
+        assert_eq!(
+            said(agent.http_address(), &line, "").await,
+            format!("400 {error}")
+        );
+    }
+}
+
+#[tokio::test]
+async fn locks_are_listed_with_their_sessions() {
+    let agent = TestAgent::settled().await;
+    let id = session(agent.http_address(), json!({})).await;
+    assert!(acquires(agent.http_address(), "a/b", &id).await);
+    assert_eq!(
+        read(&agent, "locks").await,
+        json!([{"Key": "a/b", "Session": id}])
+    );
+}
+
+#[tokio::test]
+async fn status_prints_what_is_down_and_why() {
+    let agent = troubled().await;
+    let leader = read(&agent, "overview").await["Leader"].clone();
+    let finished = ask(&agent, "status").await;
+    let expected = "\
+db is down
+
+Servers:    1 of 1 alive, quorum is 1, LEADER leads
+Services:   1 down, 1 degraded, 4 in all
+Instances:  4 of 7 up
+Nodes:      3 of 4 up
+
+Cause                   Instances  Since                 Services
+dial tcp …: refused     2          TTTTTTTTTTTTTTTTTTTT  db
+Node c does not answer  1          TTTTTTTTTTTTTTTTTTTT  web
+disk 91 % full          1          TTTTTTTTTTTTTTTTTTTT  web
+
+Service  State     Up      Since                 Why
+db       down      0 of 2  TTTTTTTTTTTTTTTTTTTT  dial tcp …: refused
+web      degraded  2 of 3  TTTTTTTTTTTTTTTTTTTT  Node c does not answer
+";
+    let expected = expected.replace("LEADER", leader.as_str().unwrap());
+    assert_eq!((finished.code, timeless(&finished.out)), (3, expected));
+}
+
+#[tokio::test]
+async fn status_has_an_exit_code_for_each_state_and_follows_them() {
+    let agent = TestAgent::settled().await;
+    let address = format!("-http-addr={}", agent.http_address());
+    let mut watch = command(program(), &["status", "-watch", &address]);
+    let mut watch = watch.stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(watch.stdout.take().unwrap()).lines();
+    for (status, code, headline) in [
+        (None, 0, "Nothing is registered yet"),
+        (Some("passing"), 0, "All 2 services are well"),
+        (
+            Some("warning"),
+            2,
+            "No service is down, but 1 service is degraded",
+        ),
+        (Some("critical"), 3, "web is down"),
+    ] {
+        if let Some(status) = status {
+            agent
+                .register_in_catalog(instance("web", "a", status, "\u{1b}[2J"))
+                .await;
+        }
+        let finished = ask(&agent, "status").await;
+        assert_eq!(
+            (finished.code, finished.out.lines().next()),
+            (code, Some(headline))
+        );
+        assert!(!finished.out.contains('\u{1b}'));
+        let seen = async { while lines.next_line().await.unwrap().unwrap() != headline {} };
+        tokio::time::timeout(LIMIT, seen).await.unwrap();
+    }
+    let unreachable = ask(&agent, "status -http-addr=127.0.0.1:1").await;
+    assert_eq!((unreachable.code, unreachable.out.as_str()), (1, ""));
+}
+
+#[tokio::test]
+async fn history_prints_the_oldest_change_first() {
+    let agent = troubled().await;
+    agent
+        .register_in_catalog(instance("mail", "a", "critical", "no route\nmore"))
+        .await;
+    let finished = ask(&agent, "history -service=mail -since=1h").await;
+    let expected = "\
+Time                  Service  Change                                 From     To           Output
+TTTTTTTTTTTTTTTTTTTT  mail     mail on a was registered                        10.0.0.1:80
+TTTTTTTTTTTTTTTTTTTT  mail     mail on a: check mail turned critical  passing  critical     no route
+";
+    assert_eq!(
+        (finished.code, timeless(&finished.out).as_str()),
+        (0, expected)
+    );
+    ask(&agent, "history -until=1h -format=json")
+        .await
+        .is(0, "[]\n", "");
+    let cut = ask(&agent, "history -limit=1").await;
+    assert_eq!(cut.err, "These are the newest 1; -limit shows more.\n");
+}
+
+#[tokio::test]
+async fn files_have_a_policy_and_are_sent_once_and_compressed() {
+    let agent = TestAgent::with(r#"{"ui": true, "ui_config": {"content_path": "a/b"}}"#).await;
+    let fetch = async |path, headers| request(agent.http_address(), "GET", path, headers, "").await;
+    let page = fetch("/a/b/", &[]).await;
+    assert!(page.text().contains("&#34;root&#34;:&#34;../../&#34;"));
+    let policy = page.header("Content-Security-Policy").unwrap();
+    assert!(policy.starts_with("default-src 'none'; script-src 'self';"));
+    let plain = fetch("/a/b/pages/keys.js", &[]).await;
+    let zipped = fetch("/a/b/pages/keys.js", &[("Accept-Encoding", "gzip")]).await;
+    let unzipped = std::io::read_to_string(flate2::read::GzDecoder::new(&zipped.body[..]));
+    assert_eq!(unzipped.unwrap(), plain.text());
+    let known = [("If-None-Match", plain.header("ETag").unwrap())];
+    assert_eq!(fetch("/a/b/pages/keys.js", &known).await.status, 304);
+    assert_eq!(fetch("/a/b/main.js", &known).await.status, 200);
+    assert_eq!(fetch("/ui/", &[]).await.status, 404);
+    for (path, target) in [
+        ("/", "a/b/"),
+        ("/a/b", "b/"),
+        ("/a/b/dc1/nodes/n", "./../../#/dc1/nodes/n"),
+    ] {
+        assert_eq!(fetch(path, &[]).await.header("Location"), Some(target));
+    }
+}

@@ -1,0 +1,15 @@
+//! The HTTP API through real sockets.
+
+mod agent;
+mod api;
+mod clients;
+pub(crate) mod console;
+mod coordinates;
+mod filters;
+mod limits;
+mod passthrough_fields;
+mod permissions;
+mod prometheus;
+mod queries;
+mod recorded;
+mod replays;

@@ -1,0 +1,105 @@
+//! No path of the HTTP API goes past the authorizer.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
+
+use regex::Regex;
+
+use herald_api::{AllowAll, Authorizer, Grants};
+use herald_base::document::page::sources;
+
+use crate::support::eventually;
+use crate::support::http::{get, put, request};
+use crate::support::parts::Parts;
+
+/// A body that is valid for every write of the catalog.
+const BODY: &str = r#"{"Node": "x", "Address": "10.0.0.1", "Coord": {"Vec": [0,0,0,0,0,0,0,0]}}"#;
+/// A valid prepared query.
+const QUERY: &str = r#"{"Name": "q", "Service": {"Service": "web"}}"#;
+
+/// Knows the token `root`, and the token `guest` until it is revoked.
+#[derive(Debug, Default)]
+struct Tokens {
+    revoked: AtomicBool,
+    calls: AtomicUsize,
+}
+
+impl Authorizer for Tokens {
+    fn grants(self: Arc<Self>, token: Option<&str>) -> Option<Arc<dyn Grants>> {
+        let is_known = token? == "root" || token? == "guest" && !self.revoked.load(SeqCst);
+        self.calls.fetch_add(1, SeqCst);
+        is_known.then_some(Arc::new(AllowAll))
+    }
+}
+
+/// Finds the paths below `/v1` in the source, so that a new one is tested too.
+fn paths() -> Vec<String> {
+    let route = Regex::new(r#"\.(?:read|write|methods)(_below)?\(\s*"(/v1/[^"]*)""#).unwrap();
+    let mut paths = Vec::new();
+    let folders = ["", "endpoints", "endpoints/agent"];
+    for text in folders
+        .iter()
+        .flat_map(|folder| sources(&format!("crates/http/src/{folder}")))
+    {
+        for found in route.captures_iter(&text) {
+            paths.push(found[2].to_owned() + found.get(1).map_or("", |_| "x"));
+        }
+    }
+    assert!(paths.len() >= 50, "{paths:?}");
+    paths
+}
+
+#[tokio::test]
+async fn every_path_refuses_an_unknown_token() {
+    let parts = Parts::guarded_by(Arc::<Tokens>::default()).await;
+    for path in paths().iter().map(String::as_str).chain(["/ui/plain"]) {
+        let mut statuses = Vec::new();
+        for (method, body) in [("GET", ""), ("PUT", BODY), ("POST", BODY), ("DELETE", "")] {
+            let body = match path {
+                "/v1/txn" => "[]",
+                "/v1/query" | "/v1/query/{tail}" if !body.is_empty() => QUERY,
+                _ => body,
+            };
+            statuses.push(request(parts.address, method, path, &[], body).await.status);
+        }
+        statuses.retain(|status| *status != 405);
+        statuses.dedup();
+        assert_eq!(statuses, [403], "{path}");
+    }
+    assert_eq!(
+        get(parts.address, "/v1/catalog/nodes?token=root")
+            .await
+            .text(),
+        "[]"
+    );
+    for path in [
+        "/v1/agent/self",
+        "/v1/status/leader",
+        "/v1/catalog/datacenters",
+        "/ui/plain",
+    ] {
+        let reply = request(
+            parts.address,
+            "GET",
+            path,
+            &[("X-Consul-Token", "root")],
+            "",
+        )
+        .await;
+        assert_eq!(reply.status, 200, "{path}");
+    }
+}
+
+#[tokio::test]
+async fn a_long_poll_is_refused_if_its_token_was_revoked_meanwhile() {
+    let tokens = Arc::<Tokens>::default();
+    let parts = Parts::guarded_by(tokens.clone()).await;
+    let revoke = async {
+        eventually(async || tokens.calls.load(SeqCst) > 0).await;
+        tokens.revoked.store(true, SeqCst);
+        put(parts.address, "/v1/catalog/register?token=root", BODY).await
+    };
+    let poll = get(parts.address, "/v1/catalog/nodes?index=1&token=guest");
+    let (poll, write) = tokio::join!(poll, revoke);
+    assert_eq!((poll.status, write.status), (403, 200));
+}

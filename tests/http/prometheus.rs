@@ -1,0 +1,152 @@
+//! `/v1/prometheus/sd` on one agent.
+//!
+//! `client_servers` asks a client agent, and `shipping/consumers` has Prometheus scrape the targets.
+
+use serde_json::{Value, json};
+
+use crate::http::console::instance;
+use crate::support::agent::TestAgent;
+use crate::support::http::{Reply, get, put};
+
+async fn ask(agent: &TestAgent, query: &str) -> Reply {
+    get(agent.http_address(), &format!("/v1/prometheus/sd?{query}")).await
+}
+
+async fn groups(agent: &TestAgent, query: &str) -> Vec<Value> {
+    let reply = ask(agent, query).await;
+    assert_eq!(reply.status, 200, "{query}: {}", reply.text());
+    assert_eq!(reply.header("Content-Type"), Some("application/json"));
+    reply.json().as_array().unwrap().clone()
+}
+
+/// Gives one label of each group, with spaces between them.
+async fn labels(agent: &TestAgent, query: &str, name: &str) -> String {
+    let (groups, name) = (groups(agent, query).await, format!("__meta_consul_{name}"));
+    let values = groups
+        .iter()
+        .map(|it| it["labels"][&name].as_str().unwrap());
+    values.collect::<Vec<_>>().join(" ")
+}
+
+#[tokio::test]
+async fn an_instance_is_a_group_with_the_labels_of_consul_sd() {
+    let agent = TestAgent::settled().await;
+    let registration = json!({
+        "Node": "a", "Address": "10.0.0.1", "TaggedAddresses": {"wan-v4": "192.0.2.1"},
+        "NodeMeta": {"rack-row": "7", "größe.m": "2"},
+        "Service": {
+            "ID": "web-1", "Service": "web", "Address": "10.1.0.1", "Port": 80, "Tags": ["v2", "eu"],
+            "Meta": {"Metrics-Path": "/m?a=\"1\"", "a-b": "first", "a_b": "last"},
+        },
+    });
+    agent.register_in_catalog(registration).await;
+    let expected = json!({"targets": ["10.1.0.1:80"], "labels": {
+        "__meta_consul_address": "10.0.0.1",
+        "__meta_consul_dc": "dc1",
+        "__meta_consul_health": "passing",
+        "__meta_consul_metadata_gr__e_m": "2",
+        "__meta_consul_metadata_rack_row": "7",
+        "__meta_consul_node": "a",
+        "__meta_consul_service": "web",
+        "__meta_consul_service_address": "10.1.0.1",
+        "__meta_consul_service_id": "web-1",
+        "__meta_consul_service_metadata_Metrics_Path": "/m?a=\"1\"",
+        "__meta_consul_service_metadata_a_b": "last",
+        "__meta_consul_service_port": "80",
+        "__meta_consul_tagged_address_wan_v4": "192.0.2.1",
+        "__meta_consul_tags": ",v2,eu,",
+    }});
+    assert_eq!(groups(&agent, "service=web").await, [expected]);
+    let text = ask(&agent, "service=web").await.text();
+    assert_eq!(text.matches("metadata_a_b").count(), 1);
+}
+
+#[tokio::test]
+async fn the_target_is_the_address_of_the_instance_or_else_of_its_node() {
+    let agent = TestAgent::settled().await;
+    for (of_node, own, target) in [
+        ("10.0.0.1", "", "10.0.0.1:80"),
+        ("2001:db8::1", "", "[2001:db8::1]:80"),
+        ("2001:db8::1", "10.0.0.2", "10.0.0.2:80"),
+        ("10.0.0.1", "2001:db8::2", "[2001:db8::2]:80"),
+        ("10.0.0.1", "db.example.com", "db.example.com:80"),
+    ] {
+        let service = json!({"Service": "web", "Address": own, "Port": 80});
+        let registration = json!({"Node": "a", "Address": of_node, "Service": service});
+        agent.register_in_catalog(registration).await;
+        let groups = groups(&agent, "service=web").await;
+        assert_eq!(groups[0]["targets"], json!([target]));
+    }
+    assert_eq!(labels(&agent, "service=web", "tags").await, ",,");
+}
+
+#[tokio::test]
+async fn parameters_select_the_instances() {
+    let agent = TestAgent::settled().await;
+    for (service, node, status, tags) in [
+        ("web", "a", "passing", ["v1", "eu"]),
+        ("web", "b", "warning", ["v2", "eu"]),
+        ("db", "c", "critical", ["v2", "us"]),
+    ] {
+        let mut registration = instance(service, node, status, "");
+        registration["Service"]["Tags"] = json!(tags);
+        registration["NodeMeta"] = json!({"region": tags[1]});
+        agent.register_in_catalog(registration).await;
+    }
+    for (query, nodes) in [
+        ("", "a b c n1"),
+        ("stale&dc=dc1", "a b c n1"),
+        ("service=WEB&service=web", "a b"),
+        ("service=web&service=db&service=missing", "c a b"),
+        ("service=missing", ""),
+        ("service=no..name", ""),
+        ("tag=V2", "b c"),
+        ("tag=v2&tag=eu", "b"),
+        ("passing", "a n1"),
+        ("passing=false&service=db", "c"),
+        ("node-meta=region:us", "c"),
+        ("node-meta=region:us&service=web", ""),
+        ("filter=Node.Node%20!=%20a&service=web", "b"),
+    ] {
+        assert_eq!(labels(&agent, query, "node").await, nodes, "{query}");
+    }
+    let health = labels(&agent, "", "health").await;
+    assert_eq!(health, "passing warning critical passing");
+}
+
+#[tokio::test]
+async fn maintenance_is_a_health_of_its_own_and_a_drain_is_critical() {
+    let agent = TestAgent::settled().await;
+    for (check, of, health) in [
+        ("_service_drain:web", "web", "critical"),
+        ("_service_maintenance:web", "web", "maintenance"),
+        ("_node_maintenance", "", "maintenance"),
+    ] {
+        let mut registration = instance("web", "a", "critical", "");
+        registration["Check"]["CheckID"] = json!(check);
+        registration["Check"]["ServiceID"] = json!(of);
+        agent.register_in_catalog(registration).await;
+        assert_eq!(labels(&agent, "service=web", "health").await, health);
+        let node = json!({"Node": "a"});
+        agent.put("/v1/catalog/deregister", node).await;
+    }
+}
+
+#[tokio::test]
+async fn bad_parameters_are_refused() {
+    let agent = TestAgent::settled().await;
+    for (query, reason) in [
+        ("service=web&service=", "Missing service name"),
+        ("passing=perhaps", "Invalid value for ?passing"),
+        ("filter=Colour%20==%20red", "Colour"),
+        ("service=%zz", "invalid URL escape"),
+        ("stale&consistent", "stale"),
+        ("dc=dc9", "datacenter"),
+    ] {
+        let reply = ask(&agent, query).await;
+        assert_eq!(reply.status, 400, "{query}");
+        assert!(reply.text().contains(reason), "{query}: {}", reply.text());
+    }
+    let written = put(agent.http_address(), "/v1/prometheus/sd", "").await;
+    assert_eq!(written.status, 405);
+}

@@ -1,0 +1,468 @@
+//! Prepared queries over HTTP and DNS, at a server and through a client agent.
+
+use hickory_proto::op::ResponseCode;
+use serde_json::{Value, json};
+
+use herald_client::dns::Answer;
+
+use crate::support::agent::TestAgent;
+use crate::support::eventually;
+use crate::support::http::{Reply, get, put, request};
+
+/// Starts a server with `db` on the nodes `e1` to `e4`: passing, passing, warning, critical.
+async fn server(configuration: &str) -> TestAgent {
+    let server = TestAgent::with(configuration).await;
+    for (number, status, tags) in [
+        (1, "passing", ["Primary", "eu"]),
+        (2, "passing", ["replica", "us"]),
+        (3, "warning", ["replica", "eu"]),
+        (4, "critical", ["replica", "eu"]),
+    ] {
+        let entry = json!({
+            "Node": format!("e{number}"), "Address": format!("10.0.0.{number}"),
+            "NodeMeta": {"rack": (number % 2).to_string()},
+            "Service": {"Service": "db", "Port": number, "Tags": tags, "Meta": {"zone": tags[1]}},
+            "Check": {"CheckID": "up", "Name": "up", "Status": status},
+        });
+        server.register_in_catalog(entry).await;
+    }
+    server
+}
+
+/// Starts a client agent `c1` that has joined `server`.
+async fn client_of(server: &TestAgent, configuration: &str) -> TestAgent {
+    let client = TestAgent::try_named("c1", configuration).await.unwrap();
+    put(
+        client.http_address(),
+        &format!("/v1/agent/join/{}", server.lan()),
+        "",
+    )
+    .await;
+    eventually(async || client.ask("c1.node.consul A").await.data().len() == 1).await;
+    client
+}
+
+async fn send(agent: &TestAgent, method: &str, path: &str, body: &Value) -> Reply {
+    let path = format!("/v1/query{path}");
+    request(agent.http_address(), method, &path, &[], &body.to_string()).await
+}
+
+async fn read(agent: &TestAgent, path: &str) -> Reply {
+    get(agent.http_address(), &format!("/v1/query{path}")).await
+}
+
+async fn create(agent: &TestAgent, query: Value) -> String {
+    let reply = send(agent, "POST", "", &query).await;
+    assert_eq!(reply.status, 200, "{query}: {}", reply.text());
+    reply.json()["ID"].as_str().unwrap().to_owned()
+}
+
+/// Makes a query for `db` with more conditions.
+fn of_db(name: &str, mut conditions: Value) -> Value {
+    conditions["Service"] = "db".into();
+    json!({"Name": name, "Service": conditions})
+}
+
+/// Gives the ports of a result in its order; they are the numbers of the nodes.
+fn ports(reply: &Reply) -> Vec<u64> {
+    let result = reply.json();
+    let rows = result["Nodes"].as_array().unwrap().iter();
+    rows.map(|row| row["Service"]["Port"].as_u64().unwrap())
+        .collect()
+}
+
+fn ttls(answer: &Answer) -> Vec<u32> {
+    let records = answer
+        .message
+        .answers
+        .iter()
+        .chain(&answer.message.additionals);
+    let mut ttls: Vec<_> = records.map(|record| record.ttl).collect();
+    ttls.dedup();
+    ttls
+}
+
+#[tokio::test]
+async fn a_query_is_created_shown_replaced_and_deleted_at_any_agent() {
+    let server = server("{}").await;
+    let client = client_of(&server, r#"{"server": false}"#).await;
+    for agent in [&server, &client] {
+        let empty = read(agent, "").await;
+        assert_eq!(empty.json(), json!([]));
+        let waiting = format!("?index={}", empty.index());
+        let failover = json!({"Targets": [{"Datacenter": "dc9"}]});
+        let query = of_db("One", json!({"Tags": [], "Failover": failover}));
+        let (listed, id) = tokio::join!(read(agent, &waiting), create(agent, query));
+        let mut shown = json!({
+            "ID": id, "Name": "One", "Session": "", "Token": "", "DNS": {"TTL": ""},
+            "Template": {"Type": "", "Regexp": "", "RemoveEmptyTags": false},
+            "Service": {
+                "Service": "db", "SamenessGroup": "", "OnlyPassing": false, "IgnoreCheckIDs": null,
+                "Failover": {"NearestN": 0, "Datacenters": null, "Targets": [{"Peer": "", "Datacenter": "dc9"}]},
+                "Near": "", "Tags": [], "NodeMeta": null, "ServiceMeta": null, "Connect": false, "Peer": "",
+            },
+            "CreateIndex": listed.index(), "ModifyIndex": listed.index(),
+        });
+        let path = format!("/{}", id.to_uppercase());
+        assert_eq!(listed.json(), json!([shown]));
+        assert_eq!(read(agent, &path).await.json(), json!([shown]));
+        assert_eq!(read(agent, "/one/explain").await.json()["Query"], shown);
+        // A client sends back what it has read.
+        shown["Service"]["Tags"] = json!(["none"]);
+        let replaced = send(agent, "PUT", &path, &shown).await;
+        assert_eq!((replaced.status, replaced.text().as_str()), (200, ""));
+        let expected = json!({
+            "Service": "db", "Nodes": [], "DNS": {"TTL": ""}, "Datacenter": "dc1", "PeerName": "",
+            "Failovers": 0, "Index": 1, "LastContact": 0, "KnownLeader": true, "ConsistencyLevel": "leader",
+        });
+        assert_eq!(
+            read(agent, &format!("{path}/execute?index=1")).await.json(),
+            expected
+        );
+        assert_eq!(send(agent, "DELETE", &path, &Value::Null).await.status, 200);
+        for path in [&path, "/one/execute", "/one/explain"] {
+            let reply = read(agent, path).await;
+            assert_eq!(
+                (reply.status, reply.text().as_str()),
+                (404, "Query not found")
+            );
+        }
+    }
+    client.stop().await;
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn http_and_dns_select_the_same_instances_at_any_agent() {
+    // Only the query decides about warnings.
+    let server = server(r#"{"dns_config": {"only_passing": true}}"#).await;
+    let client = client_of(
+        &server,
+        r#"{"server": false, "dns_config": {"allow_stale": false}}"#,
+    )
+    .await;
+    for (name, conditions, expected) in [
+        ("all", json!({}), &[1, 2, 3][..]),
+        ("passing", json!({"OnlyPassing": true}), &[1, 2]),
+        (
+            "ignoring",
+            json!({"OnlyPassing": true, "IgnoreCheckIDs": ["up"]}),
+            &[1, 2, 3, 4],
+        ),
+        ("with.tags", json!({"Tags": ["EU", "!primary"]}), &[3]),
+        ("rack", json!({"NodeMeta": {"rack": "1"}}), &[1, 3]),
+        ("zone", json!({"ServiceMeta": {"zone": "us"}}), &[2]),
+        ("mesh", json!({"Connect": true}), &[]),
+        ("peer", json!({"Peer": "x"}), &[]),
+    ] {
+        let id = create(&server, of_db(name, conditions)).await;
+        for agent in [&server, &client] {
+            let mut found = ports(&read(agent, &format!("/{name}/execute")).await);
+            found.sort_unstable();
+            assert!(
+                found
+                    .into_iter()
+                    .eq(expected.iter().map(|port| u64::from(*port))),
+                "{name}"
+            );
+            let services = agent.ask(&format!("_{name}._tcp.query.consul SRV")).await;
+            assert_eq!(services.ports(), expected, "{name}");
+            let addresses = agent.ask(&format!("{id}.query.dc1.consul A")).await;
+            let wanted: Vec<_> = expected
+                .iter()
+                .map(|number| format!("10.0.0.{number}"))
+                .collect();
+            assert_eq!(addresses.data(), wanted, "{name}");
+            assert_eq!(
+                addresses.code() == ResponseCode::NXDomain,
+                expected.is_empty(),
+                "{name}"
+            );
+        }
+    }
+    for (question, code) in [
+        ("none.query.consul A", ResponseCode::NXDomain),
+        ("all.query.dc9.consul A", ResponseCode::NXDomain),
+        ("all.query.consul AAAA", ResponseCode::NoError),
+        ("_tcp.query.consul A", ResponseCode::NoError),
+    ] {
+        for agent in [&server, &client] {
+            let answer = agent.ask(question).await;
+            assert_eq!(
+                (answer.code(), answer.has_soa()),
+                (code, true),
+                "{question}"
+            );
+        }
+    }
+    client.stop().await;
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn instances_are_shuffled_or_sorted_by_distance() {
+    let server = server("{}").await;
+    let client = client_of(&server, r#"{"server": false}"#).await;
+    for (node, place) in [("e1", 0.5), ("e2", 3.0), ("e3", 1.0)] {
+        let coordinate = json!({"Vec": [place, 0, 0, 0, 0, 0, 0, 0], "Height": 0.00001});
+        server
+            .put(
+                "/v1/coordinate/update",
+                json!({"Node": node, "Coord": coordinate}),
+            )
+            .await;
+    }
+    client.register(json!({"Name": "db", "Port": 9})).await;
+    for (name, near) in [
+        ("any", ""),
+        ("far", "E2"),
+        ("own", "_agent"),
+        ("asker", "_ip"),
+    ] {
+        create(&server, of_db(name, json!({"Near": near, "Tags": ["!x"]}))).await;
+    }
+    let order = async |agent, path| ports(&read(agent, path).await);
+    eventually(async || order(&server, "/any/execute").await.len() == 4).await;
+    for first in [1, 2, 3] {
+        eventually(async || order(&server, "/any/execute?limit=1").await == [first]).await;
+    }
+    eventually(async || {
+        get(server.http_address(), "/v1/coordinate/node/e3")
+            .await
+            .status
+            == 200
+    })
+    .await;
+    for _ in 0..8 {
+        assert_eq!(order(&client, "/far/execute?limit=3").await, [2, 3, 1]);
+        assert_eq!(order(&client, "/own/execute?limit=1").await, [9]);
+        assert_eq!(order(&client, "/far/execute?limit=1&near=e3").await, [3]);
+        let forwarded = [("X-Forwarded-For", "10.0.0.2, 10.0.0.1")];
+        let reply = request(
+            client.http_address(),
+            "GET",
+            "/v1/query/asker/execute?limit=1",
+            &forwarded,
+            "",
+        )
+        .await;
+        assert_eq!(ports(&reply), [2]);
+        for (agent, name, first) in [
+            (&server, "far", "e2 e3 e1"),
+            (&client, "own", "c1"),
+            (&client, "asker", "c1"),
+        ] {
+            let targets = agent
+                .ask(&format!("{name}.query.consul SRV"))
+                .await
+                .targets();
+            let nodes: Vec<_> = targets
+                .iter()
+                .map(|it| it.to_string()[..2].to_owned())
+                .collect();
+            assert!(nodes.join(" ").starts_with(first), "{name}: {nodes:?}");
+        }
+    }
+    client.stop().await;
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_template_is_filled_in_and_dns_takes_the_ttl_of_the_query_or_its_service() {
+    let server = server(r#"{"dns_config": {"service_ttl": {"db": "7s"}}}"#).await;
+    let template = json!({
+        "Name": "geo-", "DNS": {"TTL": "1m"},
+        "Template": {"Type": "name_prefix_match", "Regexp": "^geo-(db)-?(.*)$", "RemoveEmptyTags": true},
+        "Service": {"Service": "${match(1)}", "Tags": ["${match(2)}"], "Failover": {"Datacenters": ["${name.suffix}"]}},
+    });
+    let id = create(&server, template).await;
+    let catch_all =
+        json!({"Template": {"Type": "name_prefix_match"}, "Service": {"Service": "${name.full}"}});
+    create(&server, catch_all).await;
+    create(
+        &server,
+        json!({"Name": "geo-0", "Service": {"Service": "db"}, "DNS": {"TTL": "0s"}}),
+    )
+    .await;
+    let explained = read(&server, "/geo-db-us/explain").await.json();
+    let service = &explained["Query"]["Service"];
+    assert_eq!(
+        json!([
+            service["Service"],
+            service["Tags"],
+            service["Failover"]["Datacenters"]
+        ]),
+        json!(["db", ["us"], ["db-us"]])
+    );
+    for (name, ports, ttl) in [
+        ("GEO-db-us", &[2][..], 60),
+        ("geo-db", &[1, 2, 3], 60),
+        ("db", &[1, 2, 3], 7),
+        ("geo-0", &[1, 2, 3], 0),
+    ] {
+        let answer = server.ask(&format!("{name}.query.consul SRV")).await;
+        assert_eq!(
+            (answer.ports(), ttls(&answer)),
+            (ports.to_vec(), vec![ttl]),
+            "{name}"
+        );
+    }
+    let by_id = read(&server, &format!("/{id}/execute")).await;
+    assert!(by_id.status == 400 && by_id.text().ends_with("not by ID"));
+    let why = get(
+        server.http_address(),
+        "/v1/dns/explain?name=geo-db-eu.query.consul",
+    )
+    .await
+    .json();
+    assert_eq!(
+        why["Meaning"],
+        r#"instances of service "db" that the query "geo-db-eu" selects: 2"#
+    );
+    assert_eq!(
+        why["TTL"],
+        json!({"Seconds": 60, "Source": "DNS.TTL of the query"})
+    );
+    assert_eq!(why["Answers"][0]["Records"], 2);
+    let metrics = get(server.http_address(), "/v1/agent/metrics?format=prometheus").await;
+    assert!(metrics.text().contains("\nherald_prepared_queries 3"));
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_query_ends_with_its_session() {
+    let server = TestAgent::settled().await;
+    let session = put(server.http_address(), "/v1/session/create", "")
+        .await
+        .json();
+    let session = session["ID"].as_str().unwrap();
+    let id = create(
+        &server,
+        json!({"Session": session, "Service": {"Service": "consul"}}),
+    )
+    .await;
+    assert_eq!(
+        ports(&read(&server, &format!("/{id}/execute")).await).len(),
+        1
+    );
+    put(
+        server.http_address(),
+        &format!("/v1/session/destroy/{session}"),
+        "",
+    )
+    .await;
+    assert_eq!(read(&server, "").await.json(), json!([]));
+    server.stop().await;
+}
+
+/// Lists wrong fields with what is said of them, where the query `taken` has this id.
+fn mistakes(id: &str) -> Vec<(&'static str, Value, &'static str)> {
+    vec![
+        ("Name", json!(""), "Must be bound to a session"),
+        (
+            "Name",
+            json!("TAKEN"),
+            "name 'TAKEN' aliases an existing query name",
+        ),
+        ("Name", json!(id), "aliases an existing query ID"),
+        ("Name", json!("n".repeat(513)), "513 octets, at most 512"),
+        ("ID", json!(id), "ID must be empty"),
+        ("Session", json!(id), "invalid session"),
+        ("Session", json!("zz"), "invalid session \"zz\""),
+        ("Token", json!("<hidden>"), "Bad Token"),
+        ("Token", json!("t".repeat(8_192)), "at most 8192"),
+        ("Colour", json!(1), "unknown field"),
+        ("DNS", json!({"TTL": "soon"}), "Bad DNS TTL 'soon'"),
+        ("DNS", json!({"TTL": "-1s"}), "must be >=0"),
+        (
+            "Template",
+            json!({"Type": "zz"}),
+            "failed compiling template: Bad Template.Type 'zz'",
+        ),
+        (
+            "Template",
+            json!({"Type": "name_prefix_match", "Regexp": "("}),
+            "Bad Regexp",
+        ),
+        ("Service", json!({}), "Must provide a Service name"),
+        (
+            "Service",
+            json!({"Service": "db", "SamenessGroup": "g"}),
+            "enterprise-only",
+        ),
+        (
+            "Service",
+            json!({"Service": "db", "NodeMeta": {"a b": ""}}),
+            "metadata pair",
+        ),
+        (
+            "Service",
+            json!({"Service": "db", "Failover": {"NearestN": -1}}),
+            "Bad NearestN",
+        ),
+        (
+            "Service",
+            json!({"Service": "db", "Failover": {"NearestN": 1, "Targets": [{}]}}),
+            "Targets cannot",
+        ),
+    ]
+}
+
+#[tokio::test]
+async fn a_wrong_definition_is_refused_and_changes_nothing() {
+    let server = TestAgent::start().await;
+    let id = create(&server, of_db("taken", json!({}))).await;
+    let before = read(&server, "").await;
+    for (field, value, text) in mistakes(&id) {
+        let mut query = of_db("new", json!({}));
+        query[field] = value;
+        let reply = send(&server, "POST", "", &query).await;
+        assert!(
+            reply.status == 400 && reply.text().contains(text),
+            "{text}: {}",
+            reply.text()
+        );
+    }
+    for method in ["PUT", "DELETE"] {
+        let reply = send(&server, method, "/taken", &of_db("new", json!({}))).await;
+        assert_eq!(
+            reply.text(),
+            "Cannot modify non-existent prepared query: 'taken'"
+        );
+    }
+    assert_eq!(read(&server, "/taken/execute?limit=x").await.status, 400);
+    let after = read(&server, "").await;
+    assert_eq!(
+        (after.index(), after.json()),
+        (before.index(), before.json())
+    );
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_client_agent_without_servers_does_not_call_a_query_missing() {
+    let server = server("{}").await;
+    let client = client_of(&server, r#"{"server": false}"#).await;
+    server.stop().await;
+    assert_eq!(
+        client.ask("any.query.consul A").await.code(),
+        ResponseCode::ServFail
+    );
+    client.stop().await;
+}
+
+#[tokio::test]
+async fn one_address_creates_no_more_queries_than_its_limit() {
+    let agent = TestAgent::with(r#"{"limits": {"client_queries_max": 1}}"#).await;
+    let create = async |name| {
+        let body = json!({"Name": name, "Service": {"Service": "web"}}).to_string();
+        crate::kv::said(agent.http_address(), "POST query", &body).await
+    };
+    assert!(create("first").await.starts_with("200 "));
+    let refused = create("second").await;
+    assert!(
+        refused.starts_with("429 ") && refused.contains("client_queries_max"),
+        "{refused}"
+    );
+    agent.stop().await;
+}

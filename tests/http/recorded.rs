@@ -1,0 +1,204 @@
+//! Compares the answers of a filled server and of its client agent with `tests/vectors/answers`.
+//!
+//! In those files a line that begins with `> ` is a request, and the next line is its answer. Indexes
+//! and loopback addresses are masked. `HERALD_RECORD=BINARY` runs another build and records its
+//! answers; the present ones are those of def13aa, but for keys, the console, the newest kind of command and
+//! a client agent's list of servers.
+
+use std::fmt::Write as _;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+
+use regex::Regex;
+use serde_json::Value;
+
+use herald_base::metrics::Metrics;
+use herald_base::msgpack::{Reader, Writer};
+use herald_base::task::Tasks;
+use herald_rpc::{Pool, PoolConfig};
+
+use crate::support::agent::LIMIT;
+use crate::support::cluster::{Server, TestCluster, within};
+use crate::support::http::{get, put};
+
+/// Paths whose values depend on the machine or the moment: only their keys are compared.
+const VOLATILE: [&str; 6] = [
+    "/self", "/host", "/version", "/metrics", "/digest", "/explain",
+];
+
+/// Patterns of text that differs from run to run, and their replacements.
+static MASKS: LazyLock<Vec<(Regex, &str)>> = LazyLock::new(|| {
+    let masks = [
+        (r#"(?i)(index"?[:= ])[1-9]\d*"#, "${1}N"),
+        (r"127\.\d+\.\d+\.", "127.x.x."),
+        (
+            r#""(ContentHash|build|herald[^"]*)":"[^"]*""#,
+            r#""$1":"…""#,
+        ),
+        // Agents report their own coordinates at a random time.
+        (
+            r#",\{"Node":"(s1|w1)","Segment":"","Coord":\{[^}]*\}\}"#,
+            "",
+        ),
+        (
+            r#",\{"Coord":\{[^}]*\},"Node":"(s1|w1)","Segment":""\}"#,
+            "",
+        ),
+        // The list of services rotates these with each change.
+        (r#""(web|db)":\["v2","v1"\]"#, r#""$1":["v1","v2"]"#),
+    ];
+    masks
+        .map(|(pattern, mask)| (Regex::new(pattern).unwrap(), mask))
+        .into()
+});
+
+#[tokio::test]
+async fn a_server_and_its_client_agent_answer_as_recorded() {
+    let id = |number| format!("-node-id=00000000-0000-4000-8000-00000000000{number}");
+    // A busy machine must not make either agent fail meanwhile.
+    let patient = "-hcl=gossip_lan { suspicion_mult = 100 }";
+    let mut cluster = TestCluster::empty();
+    cluster.add(1, &["-bootstrap", "-ui", patient, &id(1)]);
+    let client = cluster.client_with("w1", 2, &["-ui", patient, &id(2)]);
+    let server = &cluster.servers[0];
+    fill(server, &client).await;
+
+    let pool = Pool::new(PoolConfig::default(), &Metrics::new(), &Tasks::new());
+    let differences = [
+        compare("server.txt", async |path| ask_http(server, path).await).await,
+        compare("client.txt", async |path| ask_http(&client, path).await).await,
+        compare("rpc.txt", async |call| ask_rpc(&pool, server, call).await).await,
+    ];
+    assert!(differences.concat().is_empty(), "{}", differences.concat());
+}
+
+fn vector(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/vectors/answers")
+        .join(name)
+}
+
+/// Sends the writes of `fill.txt` to both agents, and waits until the catalog has all of them.
+async fn fill(server: &Server, client: &Server) {
+    let has_rows = async |path: &str, count: usize| {
+        let rows = client.get(path).await.unwrap_or_default();
+        rows.as_array().is_some_and(|rows| rows.len() == count)
+    };
+    within(async || has_rows("/v1/health/state/passing", 2).await).await;
+    for line in fs::read_to_string(vector("fill.txt")).unwrap().lines() {
+        let (path, body) = line.split_once(' ').unwrap();
+        for agent in [client, server] {
+            let reply = put((agent.ip, 8500).into(), path, body).await;
+            assert_eq!(reply.status, 200, "{line}: {}", reply.text());
+        }
+    }
+    within(async || {
+        has_rows("/v1/health/checks/own", 2).await
+            && has_rows("/v1/catalog/nodes?node-meta=consul-network-segment:", 2).await
+            && has_rows("/v1/coordinate/node/b", 1).await
+    })
+    .await;
+}
+
+/// Sends each request of a file; returns the answers that differ from the recorded ones.
+async fn compare(file: &str, ask: impl AsyncFn(&str) -> String) -> String {
+    let recorded = fs::read_to_string(vector(file)).unwrap();
+    let lines: Vec<_> = recorded.lines().collect();
+    let (mut answers, mut differences) = (String::new(), String::new());
+    for pair in lines.chunks(2) {
+        let (request, expected) = (pair[0].strip_prefix("> ").unwrap(), pair[1]);
+        let mut answer = ask(request).await.replace('\n', "\\n");
+        for (pattern, mask) in &*MASKS {
+            answer = pattern.replace_all(&answer, *mask).into_owned();
+        }
+        writeln!(answers, "> {request}\n{answer}").unwrap();
+        if answer != expected {
+            writeln!(differences, "{file}: {request}\n- {expected}\n+ {answer}").unwrap();
+        }
+    }
+    if std::env::var_os("HERALD_RECORD").is_some() {
+        fs::write(vector(file), answers).unwrap();
+    }
+    differences
+}
+
+async fn ask_http(agent: &Server, path: &str) -> String {
+    let reply = get((agent.ip, 8500).into(), path).await;
+    let headers = reply.headers.iter();
+    let mut headers: Vec<_> = headers
+        .map(|(name, value)| format!("{name}={value}").to_lowercase())
+        .collect();
+    headers.retain(|header| !header.starts_with("date=") && !header.starts_with("content-length="));
+    // This header is younger than the recordings.
+    headers.retain(|header| header != "x-consul-default-acl-policy=allow");
+    headers.sort();
+    let body = if reply.status == 200 && VOLATILE.iter().any(|part| path.contains(part)) {
+        format!(
+            "{:?}",
+            reply.json().as_object().unwrap().keys().collect::<Vec<_>>()
+        )
+    } else {
+        reply.text()
+    };
+    format!("{} [{}] {body}", reply.status, headers.join(", "))
+}
+
+/// Makes a call that is written as `Method {JSON}`.
+async fn ask_rpc(pool: &Pool, server: &Server, call: &str) -> String {
+    let (method, request) = call.split_once(' ').unwrap();
+    let mut body = Vec::new();
+    pack(
+        &serde_json::from_str(request).unwrap(),
+        &mut Writer::old(&mut body),
+    );
+    let deadline = herald_base::clock::now() + LIMIT;
+    match pool
+        .call((server.ip, 8300).into(), method, &body, deadline)
+        .await
+    {
+        Ok(answer) => show(&mut Reader::new(&answer)),
+        Err(error) => error.to_string(),
+    }
+}
+
+fn pack(value: &Value, writer: &mut Writer<'_>) {
+    match value {
+        Value::Null => writer.nil(),
+        Value::Bool(value) => writer.boolean(*value),
+        Value::Number(number) => writer.signed(number.as_i64().unwrap()),
+        Value::String(text) => writer.text(text),
+        Value::Array(items) => {
+            writer.array(items.len());
+            for item in items {
+                pack(item, writer);
+            }
+        }
+        Value::Object(pairs) => {
+            writer.map(pairs.len());
+            for (key, value) in pairs {
+                writer.text(key);
+                pack(value, writer);
+            }
+        }
+    }
+}
+
+/// Shows a msgpack value like JSON, with the keys in their order on the wire.
+fn show(reader: &mut Reader<'_>) -> String {
+    match reader.rest()[0] {
+        0xc0 if reader.nil() => "null".to_owned(),
+        0xc2 | 0xc3 => reader.boolean().unwrap().to_string(),
+        0xcb => format!("{:?}", reader.float().unwrap()),
+        0xa0..=0xbf | 0xda | 0xdb => format!("{:?}", reader.text().unwrap()),
+        0x90..=0x9f | 0xdc | 0xdd => {
+            let items = (0..reader.array().unwrap()).map(|_| show(reader));
+            format!("[{}]", items.collect::<Vec<_>>().join(","))
+        }
+        0x80..=0x8f | 0xde | 0xdf => {
+            let pairs = (0..reader.map().unwrap()).map(|_| show(reader) + ":" + &show(reader));
+            format!("{{{}}}", pairs.collect::<Vec<_>>().join(","))
+        }
+        _ => reader.signed::<i64>().unwrap().to_string(),
+    }
+}

@@ -1,0 +1,86 @@
+//! Regular expressions beside Go's `regexp`, over generated expressions.
+
+use std::process::Command;
+
+use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom as _;
+use rand::{RngExt as _, SeedableRng as _};
+use serde_json::json;
+
+use herald_testkit::Directory;
+use herald_types::Pattern;
+
+/// The parts that expressions are made of, with blanks between them.
+const TOKENS: &str = r"a a b b k A é - - . . _ 0 1 , : & && ~~ < ^ $ | | * + ? *? ?? { } {2} {0} {1,} {0,2} {,2} {01}
+    {2,1} {1001} ( ( ) ) ) (a) (a|ab) (b*) (?: (?i) (?i: (?s) (?m) (?U) (?-i) (?i-s: (?-) (?x) (?P<n> [ [ [^ ] ] ]
+    [a-c] [^a] [\w-.] [a-\d] [:alpha:] [:^upper:] [:space:] [:punct:] [:nope:] [: \w \W \d \D \s \S \b \B \A \z \Z
+    \pL \PL \p{Lu} \p{^Ll} \P{^Greek} \p{Any} \p{Nope} \p \Q \E \. \- \_ \< \\ \n \v \e \0 \12 \141 \1 \8 \x61 \x6
+    \x{e9} \x{} \x{d800} \x{110000} \";
+
+const TEXTS: [&str; 16] = [
+    "",
+    "a",
+    "b",
+    "ab",
+    "aab",
+    "abab",
+    "A",
+    "BA",
+    "a-b.c_0",
+    "a\nb\n",
+    " \u{b}",
+    "éaÉ",
+    "α٣",
+    "\u{212a}",
+    "[a&:]",
+    "{1,2}<~\\",
+];
+
+/// Set `GO` to compare with another release, and `SEED` for other expressions.
+#[test]
+#[ignore = "needs Go"]
+fn generated_expressions_are_accepted_and_matched_as_by_go() {
+    let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().unwrap());
+    let (mut random, tokens) = (
+        SmallRng::seed_from_u64(seed),
+        TOKENS.split_whitespace().collect::<Vec<_>>(),
+    );
+    let mut expression = || {
+        let length = random.random_range(1..=6);
+        (0..length)
+            .map(|_| *tokens.choose(&mut random).unwrap())
+            .collect::<String>()
+    };
+    let expressions: Vec<_> = (0..5_000).map(|_| expression()).collect();
+
+    let directory = Directory::new();
+    let input = json!({"Expressions": expressions, "Texts": TEXTS});
+    let go = std::env::var("GO").unwrap_or_else(|_| "/usr/lib/go-1.19/bin/go".to_owned());
+    let output = Command::new(go)
+        .args([
+            "run",
+            concat!(env!("CARGO_MANIFEST_DIR"), "/tests/peers/regexp.go"),
+        ])
+        .arg(directory.write("input.json", &input.to_string()))
+        .output()
+        .expect("Go is installed");
+    assert!(output.status.success(), "{output:?}");
+    let by_go: Vec<Option<Vec<Vec<String>>>> = serde_json::from_slice(&output.stdout).unwrap();
+    assert!(
+        by_go.iter().flatten().count() > expressions.len() / 4,
+        "too few are valid"
+    );
+
+    let differences = expressions
+        .iter()
+        .zip(by_go)
+        .filter_map(|(expression, by_go)| {
+            let own = Pattern::new(expression)
+                .ok()
+                .map(|it| TEXTS.map(|text| it.groups(text)));
+            (json!(own) != json!(by_go))
+                .then(|| format!("{expression}\n  herald: {own:?}\n  Go:     {by_go:?}"))
+        });
+    let differences: Vec<_> = differences.collect();
+    assert!(differences.is_empty(), "{}", differences.join("\n"));
+}

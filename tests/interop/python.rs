@@ -1,0 +1,55 @@
+//! The Python clients that people use, python-consul and py-consul, against an agent.
+//!
+//! They are looked for where `.ci/run` installs them, `target/peers/<name>`.
+
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use tokio::process::Command;
+
+use herald_testkit::Directory;
+
+use crate::support::agent::TestAgent;
+
+const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/peers/consul_client.py");
+
+async fn drive(name: &str) {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("target/peers/{name}"));
+    assert!(path.join("consul").is_dir(), "run .ci/run install");
+    let directory = Directory::new();
+    directory.write("test.json", r#"{"encrypt": "AAAAAAAAAAAAAAAAAAAAAA=="}"#);
+    let agent = TestAgent::reading(&directory).await;
+    let address = agent.http_address();
+    let run = Command::new("python3")
+        .args([
+            SCRIPT,
+            &address.ip().to_string(),
+            &address.port().to_string(),
+        ])
+        .env("PYTHONPATH", path)
+        .stdin(Stdio::null())
+        .kill_on_drop(true)
+        .output();
+    let run = tokio::time::timeout(Duration::from_secs(120), run).await;
+    let output = run.expect("the script ends in time").unwrap();
+    let (out, error) = (
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr),
+    );
+    assert!(output.status.success(), "{out}{error}");
+    assert_eq!(out, "17 groups passed\n");
+    agent.stop().await;
+}
+
+#[tokio::test]
+#[ignore = "needs python-consul"]
+async fn python_consul_finds_what_it_relies_on() {
+    drive("python-consul").await;
+}
+
+#[tokio::test]
+#[ignore = "needs py-consul"]
+async fn py_consul_finds_what_it_relies_on() {
+    drive("py-consul").await;
+}

@@ -1,0 +1,187 @@
+//! Sessions: their forms, their ends, and the lock-delay after an end.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use herald_base::clock;
+
+use super::{acquires, said, send, session};
+use crate::support::agent::TestAgent;
+use crate::support::eventually;
+
+/// Starts an agent that allows short times to live, and waits until its node has its check.
+async fn agent(limits: Value) -> TestAgent {
+    let config = json!({"session_ttl_min": "100ms", "limits": limits});
+    let agent = TestAgent::with(&config.to_string()).await;
+    let at = agent.http_address();
+    eventually(async || send(at, "GET health/node/n1", "").await.json()[0].is_object()).await;
+    agent
+}
+
+#[tokio::test]
+async fn a_session_has_the_defaults_and_the_forms_that_clients_send() {
+    let agent = agent(json!({})).await;
+    let at = agent.http_address();
+    let health = json!(["serfHealth"]);
+    for (body, field, expected) in [
+        (json!({}), "LockDelay", json!(15_000_000_000_u64)),
+        (json!({"ID": "x", "Other": 1}), "Node", json!("n1")),
+        (json!({"Node": "N1"}), "Node", json!("N1")),
+        (
+            json!({"LockDelay": 999}),
+            "LockDelay",
+            json!(999_000_000_000_u64),
+        ),
+        (json!({"LockDelay": 1_000}), "LockDelay", json!(1_000)),
+        (
+            json!({"lockdelay": "0.001s"}),
+            "LockDelay",
+            json!(1_000_000),
+        ),
+        (json!({"ttl": "15.0s"}), "TTL", json!("15.0s")),
+        (json!({"Behavior": ""}), "Behavior", json!("release")),
+        (json!({"Name": null}), "NodeChecks", health.clone()),
+        (json!({"checks": []}), "NodeChecks", Value::Null),
+        (json!({"Checks": null}), "NodeChecks", Value::Null),
+        (
+            json!({"NodeChecks": [], "Checks": health}),
+            "Checks",
+            health.clone(),
+        ),
+    ] {
+        let id = session(at, body.clone()).await.to_uppercase();
+        let shown = send(at, &format!("GET session/info/{id}"), "").await.json();
+        assert_eq!(shown[0][field], expected, "{body}");
+    }
+    assert_eq!(send(at, "PUT session/create", "").await.status, 200);
+    let listed = send(at, "GET session/node/n1", "").await.json();
+    let ids: Vec<_> = listed
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|it| it["ID"].as_str())
+        .collect();
+    assert!(ids.len() == 13 && ids.is_sorted());
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn a_bad_session_is_refused() {
+    let agent = agent(json!({"node_sessions_max": 1})).await;
+    let at = agent.http_address();
+    agent
+        .put(
+            "/v1/agent/check/register",
+            json!({"Name": "bad", "TTL": "1h"}),
+        )
+        .await;
+    eventually(async || send(at, "GET health/node/n1", "").await.json()[1].is_object()).await;
+    let ttl = "500 Invalid Session TTL '1000000', must be between [100ms=24h0m0s]";
+    for (body, expected) in [
+        (json!({"TTL": "1ms"}), ttl),
+        (json!({"TTL": "25h"}), "500 Invalid Session TTL"),
+        (json!({"TTL": "-1s"}), "400 Session TTL '-1s' invalid"),
+        (json!({"TTL": 10}), "400 Request decode failed"),
+        (json!({"LockDelay": "-1s"}), "400 Request decode failed"),
+        (json!({"LockDelay": -1}), "400 Request decode failed"),
+        (json!({"Behavior": "x"}), "400 Invalid Behavior setting 'x'"),
+        (json!({"LockDelay": "25h"}), "400 Invalid LockDelay"),
+        (json!({"Name": "n".repeat(8_193)}), "400 Invalid session"),
+        (json!({"Node": ""}), "400 Must provide Node"),
+        (json!({"Node": "x"}), "400 Missing node registration"),
+        (
+            json!({"ServiceChecks": [{"ID": "x"}]}),
+            "400 Missing check 'x' registration",
+        ),
+        (
+            json!({"Checks": ["bad"]}),
+            "400 Check 'bad' is in critical state",
+        ),
+    ] {
+        let found = said(at, "PUT session/create", &body.to_string()).await;
+        assert!(found.starts_with(expected), "{body}: {found}");
+    }
+    for (line, expected) in [
+        ("GET session/list", "200 []"),
+        ("GET session/info/zz", "200 []"),
+        ("PUT session/destroy/zz", "200 true"),
+        ("PUT session/renew/zz", "404 Session id 'zz' not found"),
+        ("PUT session/renew/", "400 Missing session"),
+    ] {
+        assert_eq!(said(at, line, "").await, expected);
+    }
+    session(at, json!({})).await;
+    let refused = said(at, "PUT session/create", "").await;
+    assert!(
+        refused.starts_with("429 ") && refused.contains("node_sessions_max"),
+        "{refused}"
+    );
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn a_session_ends_twice_its_ttl_after_its_last_renewal() {
+    let agent = agent(json!({})).await;
+    let at = agent.http_address();
+    let lasting = session(at, json!({"TTL": "1h"})).await;
+    let listed = send(at, "GET session/list", "").await.json();
+    let left = listed[0]["ExpiresIn"].as_str().unwrap();
+    assert!(left == "2h0m0s" || left.starts_with("1h59m"), "{left}");
+
+    let id = session(
+        at,
+        json!({"TTL": "1500ms", "Behavior": "delete", "LockDelay": "1ms"}),
+    )
+    .await;
+    assert!(acquires(at, "k", &id).await);
+    let held = send(at, "GET kv/k", "").await.index();
+    let wait = async |time| {
+        send(at, &format!("GET kv/k?index={held}&wait={time}"), "")
+            .await
+            .status
+    };
+    assert_eq!(wait("500ms").await, 200);
+    let renewed = clock::now();
+    let renew = format!("PUT session/renew/{id}");
+    assert_eq!(send(at, &renew, "").await.json()[0]["ID"], id);
+    assert_eq!(wait("15s").await, 404);
+    assert!(clock::now() - renewed >= Duration::from_secs(3));
+    // A lock-delay of a millisecond does not turn away the next holder.
+    assert!(acquires(at, "k", &lasting).await);
+    assert_eq!(send(at, &renew, "").await.status, 404);
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn a_lock_delay_begins_when_a_check_ends_the_holder_and_maintenance_ends_nobody() {
+    let agent = agent(json!({})).await;
+    let at = agent.http_address();
+    let check = json!({"TTL": "1h", "Status": "passing"});
+    agent.register(json!({"Name": "web", "Check": check})).await;
+    eventually(async || send(at, "GET health/checks/web", "").await.json()[0].is_object()).await;
+    let body = json!({"ServiceChecks": [{"ID": "service:web"}], "LockDelay": "2s"});
+    let (holder, next) = (session(at, body).await, session(at, json!({})).await);
+    assert!(acquires(at, "k", &holder).await);
+    send(at, "PUT agent/maintenance?enable=true", "").await;
+    eventually(async || send(at, "GET health/node/n1", "").await.json()[2].is_object()).await;
+    let held = send(at, "GET kv/k", "").await;
+    assert_eq!(held.json()[0]["Session"], holder);
+
+    let ended = clock::now();
+    send(at, "PUT agent/service/deregister/web", "").await;
+    let freed = send(at, &format!("GET kv/k?index={}", held.index()), "").await;
+    assert_eq!(freed.json()[0]["Session"], Value::Null);
+    let refused = send(at, &format!("PUT kv/k?acquire={next}"), "").await;
+    assert_eq!(refused.json(), false);
+    assert!(
+        refused
+            .header("X-Herald-Lock-Delay")
+            .unwrap()
+            .ends_with('s')
+    );
+    assert!(acquires(at, "other", &next).await);
+    eventually(async || acquires(at, "k", &next).await).await;
+    assert!(clock::now() - ended >= Duration::from_secs(2));
+    agent.stop().await;
+}
